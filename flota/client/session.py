@@ -9,7 +9,7 @@ import functools
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from flota.client.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
@@ -96,8 +96,6 @@ class Session:
         self._search: asyncio.Task[None] | None = None
         self._searched_at = 0.0
         self._renewal: asyncio.Task[bool] | None = None
-        # One task for each TLS channel, which fails its attempts to connect to a manager that hangs.
-        self._watchers: list[asyncio.Task[None]] = []
         # Replaced channels stay open until `close`, because calls may still be using them.
         self._former_channels: list[grpc.aio.Channel] = []
 
@@ -114,18 +112,21 @@ class Session:
             ages = Consistency(self._consistency) if self._consistency else warning
             interceptors = [IdempotentCreates(), ages, SlowDiskNotice(lambda: self.channel, self.warn)]
             if self.remote:
-                import asyncio
-
-                from flota.rpc.hung_peers import fail_hung_attempts
-
                 root, certificate, key = self.credentials
                 addresses = self._managers or machines_of(self.host)
                 self._channel = managers_channel(root, certificate, key, addresses, interceptors)
-                self._watchers.append(asyncio.create_task(fail_hung_attempts(self._channel, addresses)))
             else:
                 socket = self.host if self.tunnel is None else f"unix://{self.tunnel.socket}"
                 self._channel = local_channel(socket, interceptors)
         return self._channel
+
+    def failing_hung_attempts(self) -> AbstractAsyncContextManager[None]:
+        """During the block, give up a near manager that hangs, without waiting as long as for a far one."""
+        if not self.remote:
+            return nullcontext()
+        from flota.rpc.hung_peers import failing_hung_attempts
+
+        return failing_hung_attempts(lambda: self._channel, machines_of(self.host))
 
     def _report_stale(self, reason: str) -> None:
         if not self._was_stale:
@@ -415,7 +416,7 @@ class Session:
 
     async def close(self) -> None:
         """Close the channel, if there is one."""
-        for task in filter(None, (self._renewal, self._search, *self._watchers)):
+        for task in filter(None, (self._renewal, self._search)):
             import asyncio
 
             task.cancel()
@@ -440,10 +441,11 @@ async def connect(
         # Otherwise gRPC logs a line for each failed handshake.
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     try:
-        await session.open()
-        with session.typed_errors():
-            async with _kept_current(session):
-                yield session
+        async with session.failing_hung_attempts():
+            await session.open()
+            with session.typed_errors():
+                async with _kept_current(session):
+                    yield session
     finally:
         await session.close()
 

@@ -9,8 +9,8 @@ Every remote command imports this module, so it must not import structlog, as fl
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
 import grpc
 import grpc.aio
@@ -19,14 +19,22 @@ from flota.base.bulk_traffic import SLOW_LINE
 from flota.base.deadlines import NEAR_CONNECT_TIMEOUT
 from flota.base.tcp_connections import connections_to, endpoints_of, measure
 
-# Seconds between checks of an overdue attempt. The kernel reports no event for a connection that stays silent.
-_POLL_INTERVAL = 0.1
+# Seconds between checks of a channel, and of its attempt. The kernel reports no event for a silent connection. gRPC
+# reports a channel's state, but a wait for that cannot be cancelled, and would outlive the block and its event loop.
+_IDLE_INTERVAL, _POLL_INTERVAL = 1.0, 0.1
+
+
+def failing_if_hung(channel: grpc.aio.Channel, addresses: Sequence[str]) -> AbstractAsyncContextManager[None]:
+    """During the block, fail each of the channel's attempts that a near peer (host:port) leaves unanswered."""
+    return failing_hung_attempts(lambda: channel, addresses)
 
 
 @asynccontextmanager
-async def failing_if_hung(channel: grpc.aio.Channel, addresses: Sequence[str]) -> AsyncIterator[None]:
-    """Run `fail_hung_attempts` during the block."""
-    watching = asyncio.create_task(fail_hung_attempts(channel, addresses))
+async def failing_hung_attempts(
+    channel: Callable[[], grpc.aio.Channel | None], addresses: Sequence[str]
+) -> AsyncIterator[None]:
+    """Like `failing_if_hung`, for an owner that makes or replaces its channel during the block."""
+    watching = asyncio.create_task(_watch(channel, addresses))
     try:
         yield
     finally:
@@ -34,28 +42,20 @@ async def failing_if_hung(channel: grpc.aio.Channel, addresses: Sequence[str]) -
         await asyncio.wait([watching])
 
 
-async def fail_hung_attempts(channel: grpc.aio.Channel, addresses: Sequence[str]) -> None:
-    """Fail each attempt that a near peer (host:port) leaves unanswered for NEAR_CONNECT_TIMEOUT, until cancelled.
-
-    A channel that has failed is not watched until it has connected again, because no call waits for its attempts.
-    """
-    while (state := channel.get_state()) != grpc.ChannelConnectivity.SHUTDOWN:
-        if state != grpc.ChannelConnectivity.CONNECTING:
-            await channel.wait_for_state_change(state)
-        elif await _keeps_connecting(channel, NEAR_CONNECT_TIMEOUT):
+async def _watch(channel: Callable[[], grpc.aio.Channel | None], addresses: Sequence[str]) -> None:
+    while True:
+        await asyncio.sleep(_IDLE_INTERVAL)
+        if _is_connecting(channel()):
             endpoints = [endpoint for address in addresses for endpoint in await endpoints_of(address)]
-            while await _keeps_connecting(channel, _POLL_INTERVAL):
+            while _is_connecting(channel()):
                 for ip, port in endpoints:
                     await asyncio.to_thread(_shut_down_unanswered, ip, port)
+                await asyncio.sleep(_POLL_INTERVAL)
 
 
-async def _keeps_connecting(channel: grpc.aio.Channel, seconds: float) -> bool:
-    """Return whether the channel is still connecting after `seconds`. Return at once when it no longer is."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await channel.wait_for_state_change(grpc.ChannelConnectivity.CONNECTING)
-            return False
-    return True
+def _is_connecting(channel: grpc.aio.Channel | None) -> bool:
+    """False for a channel that has failed and tries again, because no call waits for those attempts."""
+    return channel is not None and channel.get_state() == grpc.ChannelConnectivity.CONNECTING
 
 
 def _shut_down_unanswered(ip: str, port: int) -> None:

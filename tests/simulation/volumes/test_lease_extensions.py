@@ -216,9 +216,6 @@ class Channel:
     def get_state(self):
         return grpc.ChannelConnectivity.READY
 
-    async def wait_for_state_change(self, state):
-        await asyncio.Future()
-
     async def call(self, handle, seconds):
         try:
             async with asyncio.timeout(seconds):

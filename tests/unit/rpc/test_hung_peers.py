@@ -1,6 +1,7 @@
 """An attempt to connect to a near peer that hangs fails early. Any other attempt or connection goes on."""
 
 import asyncio
+import gc
 import socket
 import subprocess
 import sys
@@ -32,6 +33,7 @@ SOON = 4
 def hung(monkeypatch) -> Iterator[socket.socket]:
     """A port whose kernel accepts connections, and whose process does not."""
     monkeypatch.setattr(hung_peers, "NEAR_CONNECT_TIMEOUT", 0.05)
+    monkeypatch.setattr(hung_peers, "_IDLE_INTERVAL", 0.01)
     monkeypatch.setattr(hung_peers, "_POLL_INTERVAL", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server
@@ -115,6 +117,30 @@ async def test_any_other_peer_may_complete_its_connection(hung, address, monkeyp
             # An empty SETTINGS frame completes a connection of HTTP/2.
             accepted.sendall(bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]))
             assert await waiting
+
+
+async def test_a_block_leaves_no_wait_behind_on_a_channel_that_stays_open(address) -> None:
+    """A worker renews its leases on one channel for months."""
+
+    def futures() -> int:
+        gc.collect()
+        return sum(type(thing) is asyncio.Future for thing in gc.get_objects())
+
+    async with grpc.aio.insecure_channel(address) as channel:
+        before = futures()
+        for _ in range(20):
+            async with hung_peers.failing_if_hung(channel, [address]):
+                await asyncio.sleep(0)
+        assert futures() < before + 20
+
+
+def test_a_session_makes_its_stubs_without_a_running_loop(address, credentials, monkeypatch) -> None:
+    monkeypatch.setattr(Session, "credentials", credentials)
+    with asyncio.Runner() as runner:
+        runner.get_loop()
+        session = Session(f"tcp://{address}")
+        assert session.control is not None
+        runner.run(session.close())
 
 
 def test_a_remote_command_does_not_import_structlog() -> None:

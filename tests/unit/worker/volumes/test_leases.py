@@ -120,9 +120,6 @@ class Channel:
     def get_state(self):
         return grpc.ChannelConnectivity.READY
 
-    async def wait_for_state_change(self, state):
-        await asyncio.Future()
-
     async def RenewLeases(self, request, **options):
         managers = self.managers
         managers.renewals.append((managers.now(), self.address))
