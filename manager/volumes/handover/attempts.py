@@ -12,8 +12,8 @@ def is_refusal(fault: str) -> bool:
 class Attempts:
     """The attempts to send one state of some volumes to one node."""
 
-    def __init__(self) -> None:
-        self.is_slow_line = False
+    def __init__(self, is_slow_line: bool = False) -> None:
+        self.is_slow_line = is_slow_line
         self._latest = PassProgress()
         self._sent_earlier = self._furthest_earlier = 0
 

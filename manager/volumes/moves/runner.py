@@ -75,7 +75,7 @@ class Runner:
         self._users: list[str] = []
         self._stranger = ""
         # The attempts at the current pass.
-        self._attempts = Attempts()
+        self._attempts = Attempts(move.is_slow_line)
 
     def progress_on_slow_line(self) -> TransferProgress | None:
         """Return the move's progress while it copies data on a slow line."""
@@ -255,9 +255,12 @@ class Runner:
                 total.sent_bytes += progress.sent_bytes - last.sent_bytes
                 self.status.sent_bytes += progress.sent_bytes - last.sent_bytes
                 total.is_slow_line |= progress.is_slow_line
+                is_newly_slow = progress.is_slow_line and not self._attempts.is_slow_line
                 self._attempts.record(total)
                 if progress != last:
                     self.progressed_at = self._clock.now()
+                if is_newly_slow:
+                    await self._write(lambda tx: writes.note_slow_line(tx, self._move))
                 last = progress
             self._users += last.users
         except TimeoutError:

@@ -78,6 +78,16 @@ def start_again(tx: Transaction, move: VolumeMove, now: float) -> None:
         _write(tx, stored, copying)
 
 
+def note_slow_line(tx: Transaction, move: VolumeMove) -> None:
+    """Record that the move's line is slow. A new leader may have to wait for the nodes before they can report that."""
+    stored = homes_in(move, tx)
+    if stored and not stored[0].move.is_slow_line:
+        noted = VolumeMove()
+        noted.CopyFrom(stored[0].move)
+        noted.is_slow_line = True
+        _write(tx, stored, noted)
+
+
 def change_home(tx: Transaction, move: VolumeMove, now: float) -> None:
     """Make the target the home of all the move's volumes, in a single write. Raises FailedPrecondition."""
     step, target = decide(move, tx, now, caught_up=True), tx.nodes.get(move.target_id)

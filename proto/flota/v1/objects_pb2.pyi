@@ -2995,6 +2995,7 @@ class VolumeMove(_message.Message):
     READY_AT_FIELD_NUMBER: _builtins.int
     START_FAILURE_FIELD_NUMBER: _builtins.int
     RETURNING_FIELD_NUMBER: _builtins.int
+    IS_SLOW_LINE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     phase: Global___VolumeMove.Phase.ValueType
     cause: Global___VolumeMove.Cause.ValueType
@@ -3013,6 +3014,8 @@ class VolumeMove(_message.Message):
     """Why a task did not become ready on the target. In PHASE_DONE, the volumes could not go back."""
     returning: _builtins.bool
     """The volumes are going back after a start failure. Source and target are swapped until the move ends. Feature level 5."""
+    is_slow_line: _builtins.bool
+    """The sender has reported a slow line, so a new leader also resumes the move after an interruption."""
     @_builtins.property
     def epochs(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Maps the id of each home in the move to its epoch at the source."""
@@ -3055,10 +3058,11 @@ class VolumeMove(_message.Message):
         ready_at: _timestamp_pb2.Timestamp | None = ...,
         start_failure: _builtins.str = ...,
         returning: _builtins.bool = ...,
+        is_slow_line: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "ready_at", b"ready_at", "since", b"since", "stopped_at", b"stopped_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "bytes_per_second", b"bytes_per_second", "cause", b"cause", "epochs", b"epochs", "error", b"error", "failures", b"failures", "id", b"id", "phase", b"phase", "ready_at", b"ready_at", "returning", b"returning", "since", b"since", "size_bytes", b"size_bytes", "source_id", b"source_id", "start_failure", b"start_failure", "stopped", b"stopped", "stopped_at", b"stopped_at", "target_id", b"target_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "bytes_per_second", b"bytes_per_second", "cause", b"cause", "epochs", b"epochs", "error", b"error", "failures", b"failures", "id", b"id", "is_slow_line", b"is_slow_line", "phase", b"phase", "ready_at", b"ready_at", "returning", b"returning", "since", b"since", "size_bytes", b"size_bytes", "source_id", b"source_id", "start_failure", b"start_failure", "stopped", b"stopped", "stopped_at", b"stopped_at", "target_id", b"target_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

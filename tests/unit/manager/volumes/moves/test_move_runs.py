@@ -389,6 +389,36 @@ async def test_a_move_on_a_slow_line_waits_for_a_node_unless_a_failover_needs_th
 
 
 @cases(
+    slow_line=(STOPPING, True, Unavailable("node b cannot be reached at the moment")),
+    lan=(VolumeMove.PHASE_FAILED, False, Unavailable("node b cannot be reached at the moment")),
+)
+@on_virtual_time
+async def test_a_new_leader_waits_for_the_nodes_of_a_move_only_on_a_slow_line(expected, given):
+    @asynccontextmanager
+    async def transfer(*arguments):
+        async def run_pass(serial):
+            yield PassProgress(seen_bytes=1, sent_bytes=1, is_slow_line=is_slow_line)
+            await asyncio.Event().wait()
+
+        yield run_pass
+
+    async def measure(*arguments):
+        del successor.measure
+        raise error
+
+    is_slow_line, error = given
+    former = Leader(home(move=move()), task())
+    former.transfer = transfer
+    async with running(former.moves):
+        await asyncio.sleep(10)
+    successor = Leader(home(move=former.home.move), task())
+    successor.measure = measure
+    async with running(successor.moves):
+        await asyncio.sleep(10)
+    assert successor.home.move.phase == expected
+
+
+@cases(
     image=(("a", "b cannot get image", []), ["image on b"], []),
     adoption=(("a", "no adopt on b", ["last pass", "adopt on b", "undo on b"]), ["adopt on b"], []),
     stall=(("a", "no progress for 60 s", ["last pass"]), [], [200, 200]),
