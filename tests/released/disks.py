@@ -91,7 +91,7 @@ def lab_of(environment: Path, name: str, managers: int, workers: int, load: Sequ
     """Form a swarm whose nodes all run the flota of `environment`."""
 
     def install(disks: Path) -> None:
-        for node in layout.Plan.read(name).addresses():
+        for node in Lab.find(name).nodes:
             (disks / node).mkdir()
             layout.set_interpreter(disks / node, environment / "bin/python")
 
