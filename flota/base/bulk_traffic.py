@@ -31,6 +31,9 @@ _TARGET_DELAY = 0.1
 # The rate changes at most once in this many seconds, by a factor within these bounds.
 _MIN_STEP = 0.2
 _MIN_GAIN, _MAX_GAIN = 0.5, 1.25
+# A limit also slows down a sender that waits for replies and never reaches it, such as SFTP. Such a limit rises by a
+# smaller factor, up to _MAX_HEADROOM times the delivered rate.
+_UNREACHED_GAIN, _MAX_HEADROOM = 1.1, 4
 # A connection may always send this many bytes in a round trip.
 _MIN_WINDOW = 6000
 # tcpi_rtt, tcpi_bytes_acked and tcpi_min_rtt of struct tcp_info (linux/tcp.h). Times are microseconds.
@@ -71,7 +74,8 @@ class Pacer:
         delivered = (latest.acknowledged_bytes - self._acknowledged) / elapsed
         self._acknowledged, self._since = latest.acknowledged_bytes, now
         if latest.round_trip - latest.shortest_round_trip <= _TARGET_DELAY:
-            self.bytes_per_second = max(self.bytes_per_second, delivered * _MAX_GAIN)
+            unreached = min(self.bytes_per_second * _UNREACHED_GAIN, delivered * _MAX_HEADROOM)
+            self.bytes_per_second = max(self.bytes_per_second, delivered * _MAX_GAIN, unreached)
         elif delivered:
             # Drain the whole queue. A standing queue would become part of the shortest round trip, and then grow.
             gain = max(_MIN_GAIN, latest.shortest_round_trip / latest.round_trip)

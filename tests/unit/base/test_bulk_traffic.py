@@ -46,6 +46,15 @@ def test_a_paced_sender_uses_most_of_the_line_and_keeps_its_queue_short(capacity
     assert longest_queue < max(0.5, distance)
 
 
+@pytest.mark.parametrize(("delivered", "limit"), [(30_000, 120_000), (100, 50_000)], ids=["waits for replies", "idle"])
+def test_a_limit_rises_for_a_sender_that_does_not_reach_it_unless_that_is_idle(delivered, limit):
+    pacer = Pacer(Sample(0.3, 0.3, 0), 0.0)
+    pacer.observe(Sample(0.6, 0.3, 100_000), 1.0)
+    for second in range(1, 20):
+        pacer.observe(Sample(0.3, 0.3, 100_000 + second * delivered), 1.0 + second)
+    assert pacer.bytes_per_second == limit
+
+
 def test_a_connection_without_a_queue_gets_no_limit():
     pacer = Pacer(Sample(2.0, 2.0, 0), 0.0)
     pacer.observe(Sample(2.05, 2.0, 1000), 3.0)
