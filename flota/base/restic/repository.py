@@ -5,6 +5,7 @@ import copy
 import json
 import os
 import re
+import time
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
@@ -24,6 +25,9 @@ from flota.v1.types_pb2 import VolumeHistory
 
 # Timeouts in seconds. restic itself retries for minutes if a bucket's name is wrong.
 _OPEN_TIMEOUT = 60.0
+# Over SFTP, `restic init` makes 256 directories, which takes about 15 times as many round trips as looking for the
+# repository. It gets this many times as long.
+_INIT_FACTOR = 30
 _STALL_TIMEOUT = 900.0
 # Timeout in seconds for commands that report no progress.
 _LONG_TIMEOUT = 24 * 3600.0
@@ -70,7 +74,9 @@ class Repository:
 
         Writes nothing unless the target has the `expected` repositories (ExpectedRepositories in backups.proto).
         """
+        began = time.monotonic()
         found, volume, url = await self.id(), self._access.volume, self._access.url
+        init_timeout = max(_OPEN_TIMEOUT, _INIT_FACTOR * (time.monotonic() - began))
         if volume in expected and not found:
             raise _unexpected(f"the repository with the earlier backups is missing from {url}")
         if expected.get(volume, "") not in ("", found):
@@ -80,7 +86,7 @@ class Repository:
             return found
         if expected and not await self._target_has_any(expected):
             raise _unexpected(f"the repositories of other backups are missing from {url}")
-        await self._run(["init"], _OPEN_TIMEOUT)
+        await self._run(["init"], init_timeout)
         return await self.id()
 
     async def _unlock(self, lost_hosts: Collection[str] = ()) -> None:

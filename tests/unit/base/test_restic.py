@@ -5,11 +5,13 @@ import os
 import socket
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from flota.base import memory_budgets
-from flota.base.restic import program
+from flota.base.restic import program, repository
 from flota.base.restic.access import ResticError, check_access, parse_url, restic_settings
 from flota.base.restic.repository import Repository, choose
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
@@ -133,3 +135,17 @@ async def test_a_raised_memory_limit_is_used_and_named(tmp_path, monkeypatch, wr
 async def test_only_commands_with_a_long_timeout_have_a_low_priority() -> None:
     short, long = [int(await program.run(["nice"], {}, timeout=timeout)) for timeout in (60, 900)]
     assert (short, long) == (os.nice(0), min(os.nice(0) + 10, 19))
+
+
+@pytest.mark.parametrize(("seconds_to_look", "expected"), [(0.3, 60), (5, 150)], ids=["LAN", "far target"])
+async def test_a_far_target_gets_more_time_to_create_a_repository(monkeypatch, seconds_to_look, expected) -> None:
+    made, timeouts = Repository(BackupRepository(url="sftp://ann@host/backups")), []
+
+    async def run(arguments, seconds):
+        timeouts.append((arguments, seconds))
+
+    monkeypatch.setattr(repository, "time", SimpleNamespace(monotonic=iter([0, seconds_to_look]).__next__))
+    monkeypatch.setattr(made, "id", AsyncMock(side_effect=["", "new"]))
+    monkeypatch.setattr(made, "_run", run)
+    assert await made.prepare({}) == "new"
+    assert timeouts == [(["init"], expected)]
