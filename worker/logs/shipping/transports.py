@@ -19,12 +19,13 @@ from contextlib import nullcontext
 from typing import Protocol
 
 from flota.base.backoff import Backoff
-from flota.base.bulk_traffic import yielding
+from flota.base.bulk_traffic import sample, yielding
 from flota.v1.log_drivers import Address
 
 _CONNECT_LIMIT = 10.0
-# Timeout in seconds for all sent data to be acknowledged.
+# Timeout in seconds for sent data to arrive. Over TCP, each acknowledgement restarts it, as a thin line needs longer.
 _ARRIVAL_LIMIT = 30.0
+_PROGRESS_INTERVAL = 1.0
 _SHORTEST, _LONGEST = 0.001, 0.05
 _TCP_STATE_CLOSED = 7
 _SIOCOUTQ = termios.TIOCOUTQ
@@ -69,12 +70,9 @@ class Stream:
     async def put(self, messages: Sequence[bytes]) -> None:
         """Raises OSError, TimeoutError."""
         _, writer = await self.connection()
-        connection = writer.get_extra_info("socket")
-        with nullcontext() if self._address.path else yielding(connection.fileno()):
+        with nullcontext() if self._address.path else yielding(writer.get_extra_info("socket").fileno()):
             writer.write(b"".join(messages))
-            async with asyncio.timeout(_ARRIVAL_LIMIT):
-                await writer.drain()
-                await _acknowledged(connection)
+            await _arrival(writer)
 
     async def connection(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Return the connection, reconnecting if the peer has closed it. Raises OSError, TimeoutError."""
@@ -98,10 +96,30 @@ class Stream:
             self._ends = None
 
 
+async def _arrival(writer: asyncio.StreamWriter) -> None:
+    """Wait until all written data has arrived. Raises OSError, and TimeoutError if no more of it arrives."""
+    connection, time = writer.get_extra_info("socket"), asyncio.get_running_loop().time
+    arrived, ends_at = 0, time() + _ARRIVAL_LIMIT
+    while True:
+        try:
+            async with asyncio.timeout(_PROGRESS_INTERVAL) as step:
+                await writer.drain()
+                return await _acknowledged(connection)
+        except TimeoutError:
+            if not step.expired():
+                raise
+            if connection.family != socket.AF_UNIX and (latest := sample(connection).acknowledged_bytes) > arrived:
+                arrived, ends_at = latest, time() + _ARRIVAL_LIMIT
+            if time() >= ends_at:
+                raise
+
+
 async def _acknowledged(connection: socket.socket) -> None:
     """Wait until the socket's send queue is empty. Raises ConnectionResetError."""
     backoff = Backoff(_SHORTEST, _LONGEST, jitter=0)
     while True:
+        if connection.fileno() < 0:
+            raise ConnectionResetError("the connection broke")
         waiting = struct.unpack("i", fcntl.ioctl(connection.fileno(), _SIOCOUTQ, b"\0" * 4))[0]
         if connection.family != socket.AF_UNIX:
             state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
