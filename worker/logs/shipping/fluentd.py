@@ -46,7 +46,7 @@ class Fluentd:
         for order, lines in parts[self._taken :]:
             chunk = base64.b64encode(os.urandom(16)).decode()
             await self._wire.put([packed([order.tag, self._events(order, lines), {"chunk": chunk}])])
-            reader, _ = await self._wire.connection()
+            reader = await self._wire.reader()
             async with asyncio.timeout(_ANSWER_LIMIT):
                 await _until(reader, chunk.encode())
             self._taken += 1

@@ -12,11 +12,10 @@ import fcntl
 import os
 import socket
 import ssl
-import struct
 import termios
 from collections.abc import Sequence
 from contextlib import nullcontext
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from flota.base.backoff import Backoff
 from flota.base.bulk_traffic import sample, yielding
@@ -25,7 +24,6 @@ from flota.v1.log_drivers import Address
 _CONNECT_LIMIT = 10.0
 # Timeout in seconds for sent data to arrive. Over TCP, each acknowledgement restarts it, as a thin line needs longer.
 _ARRIVAL_LIMIT = 30.0
-_PROGRESS_INTERVAL = 1.0
 _SHORTEST, _LONGEST = 0.001, 0.05
 _TCP_STATE_CLOSED = 7
 _SIOCOUTQ = termios.TIOCOUTQ
@@ -59,75 +57,82 @@ class Wire(Protocol):
         ...
 
 
+class _Connection(NamedTuple):
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+    # The transport beneath TLS, whose buffer the writer does not count. Without TLS, it is the writer's own.
+    plain: asyncio.WriteTransport
+
+    def has_unacknowledged_data(self) -> bool:
+        """Whether written data is still in this process or in the kernel. Raises OSError."""
+        connection = self.plain.get_extra_info("socket")
+        if self.plain.is_closing() or _is_closed(connection):
+            raise self.reader.exception() or ConnectionResetError("the connection broke")
+        in_process = self.writer.transport.get_write_buffer_size() or self.plain.get_write_buffer_size()
+        return bool(in_process) or any(fcntl.ioctl(connection.fileno(), _SIOCOUTQ, bytes(4)))
+
+
 class Stream:
     """A stream transport: TCP, TLS or a Unix socket."""
 
     def __init__(self, address: Address, context: "ssl.SSLContext | None" = None) -> None:
         self._address = address
         self._context = context
-        self._ends: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+        self._connection: _Connection | None = None
 
     async def put(self, messages: Sequence[bytes]) -> None:
         """Raises OSError, TimeoutError."""
-        _, writer = await self.connection()
-        with nullcontext() if self._address.path else yielding(writer.get_extra_info("socket").fileno()):
-            writer.write(b"".join(messages))
-            await _arrival(writer)
+        connection = await self._connected()
+        tcp = None if self._address.path else connection.plain.get_extra_info("socket")
+        backoff, arrived = Backoff(_SHORTEST, _LONGEST, jitter=0), 0
+        with nullcontext() if tcp is None else yielding(tcp.fileno()):
+            connection.writer.write(b"".join(messages))
+            async with asyncio.timeout(_ARRIVAL_LIMIT) as limit:
+                while connection.has_unacknowledged_data():
+                    if tcp is not None and (latest := sample(tcp).acknowledged_bytes) > arrived:
+                        arrived = latest
+                        limit.reschedule(asyncio.get_running_loop().time() + _ARRIVAL_LIMIT)
+                    await asyncio.sleep(backoff.next_delay())
 
-    async def connection(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def reader(self) -> asyncio.StreamReader:
+        """Return the reader of the peer's answers. Raises OSError, TimeoutError."""
+        return (await self._connected()).reader
+
+    async def _connected(self) -> _Connection:
         """Return the connection, reconnecting if the peer has closed it. Raises OSError, TimeoutError."""
-        if self._ends is not None and (self._ends[0].at_eof() or self._ends[1].is_closing()):
+        if self._connection is not None and (self._connection.reader.at_eof() or self._connection.plain.is_closing()):
             self.close()
-        if self._ends is None:
+        if self._connection is None:
             async with asyncio.timeout(_CONNECT_LIMIT):
-                if self._address.path:
-                    self._ends = await asyncio.open_unix_connection(self._address.path, ssl=self._context)
-                else:
-                    host, port = self._address.host, self._address.port
-                    self._ends = await asyncio.open_connection(host, port, ssl=self._context)
-            # Make `drain` wait until all data has been handed to the kernel.
-            self._ends[1].transport.set_write_buffer_limits(0)
-        return self._ends
+                self._connection = await self._connect()
+        return self._connection
+
+    async def _connect(self) -> _Connection:
+        if self._address.path:
+            reader, writer = await asyncio.open_unix_connection(self._address.path)
+        else:
+            reader, writer = await asyncio.open_connection(self._address.host, self._address.port)
+        plain = writer.transport
+        if self._context is not None:
+            try:
+                await writer.start_tls(self._context, server_hostname=self._address.host)
+            except BaseException:
+                plain.abort()
+                raise
+        return _Connection(reader, writer, plain)
 
     def close(self) -> None:
         """Abort the connection and discard unsent data."""
-        if self._ends is not None:
-            self._ends[1].transport.abort()
-            self._ends = None
+        if self._connection is not None:
+            self._connection.writer.transport.abort()
+            self._connection = None
 
 
-async def _arrival(writer: asyncio.StreamWriter) -> None:
-    """Wait until all written data has arrived. Raises OSError, and TimeoutError if no more of it arrives."""
-    connection, time = writer.get_extra_info("socket"), asyncio.get_running_loop().time
-    arrived, ends_at = 0, time() + _ARRIVAL_LIMIT
-    while True:
-        try:
-            async with asyncio.timeout(_PROGRESS_INTERVAL) as step:
-                await writer.drain()
-                return await _acknowledged(connection)
-        except TimeoutError:
-            if not step.expired():
-                raise
-            if connection.family != socket.AF_UNIX and (latest := sample(connection).acknowledged_bytes) > arrived:
-                arrived, ends_at = latest, time() + _ARRIVAL_LIMIT
-            if time() >= ends_at:
-                raise
-
-
-async def _acknowledged(connection: socket.socket) -> None:
-    """Wait until the socket's send queue is empty. Raises ConnectionResetError."""
-    backoff = Backoff(_SHORTEST, _LONGEST, jitter=0)
-    while True:
-        if connection.fileno() < 0:
-            raise ConnectionResetError("the connection broke")
-        waiting = struct.unpack("i", fcntl.ioctl(connection.fileno(), _SIOCOUTQ, b"\0" * 4))[0]
-        if connection.family != socket.AF_UNIX:
-            state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]
-            if state == _TCP_STATE_CLOSED:
-                raise ConnectionResetError("the connection broke")
-        if not waiting:
-            return
-        await asyncio.sleep(backoff.next_delay())
+def _is_closed(connection: socket.socket) -> bool:
+    """Whether the kernel has closed a TCP connection, which also empties its send queue."""
+    if connection.family == socket.AF_UNIX:
+        return False
+    return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == _TCP_STATE_CLOSED
 
 
 class Datagrams:

@@ -1,25 +1,28 @@
-"""A batch of lines fails when no more of it arrives, and not because it takes long."""
+"""A batch of lines is delivered when all of it has arrived. It fails when no more arrives, not for taking long."""
 
 import asyncio
-import itertools
 import socket
-from contextlib import closing
+import ssl
+import struct
+from contextlib import closing, nullcontext
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from flota.base.bulk_traffic import Sample
 from flota.v1.log_drivers import Address
 from flota.worker.logs.shipping import transports
+from tests.cluster.images.authority import Authority
+from tests.simulation.scenes import on_virtual_time
+from tests.unit.worker.logs.collectors import SyslogStream
 
 # More than the kernel's buffers take.
 BATCH = bytes(32 << 20)
 
 
 @pytest.fixture
-def collector(monkeypatch):
+def collector():
     """A port whose process has not begun to read."""
-    monkeypatch.setattr(transports, "_ARRIVAL_LIMIT", 0.02)
-    monkeypatch.setattr(transports, "_PROGRESS_INTERVAL", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)
         yield server
@@ -30,33 +33,57 @@ def stream_to(collector):
     return closing(transports.Stream(Address(scheme="tcp", host=host, port=port)))
 
 
-async def test_a_batch_fails_if_the_collector_takes_no_more_of_it(collector):
+async def test_a_batch_fails_if_the_collector_takes_no_more_of_it(collector, monkeypatch):
+    monkeypatch.setattr(transports, "_ARRIVAL_LIMIT", 0.05)
     with stream_to(collector) as stream, pytest.raises(TimeoutError):
         await stream.put([BATCH])
 
 
-async def test_a_batch_that_advances_outlasts_the_timeout(collector, monkeypatch):
-    loop, checks, is_overdue = asyncio.get_running_loop(), itertools.count(1), asyncio.Event()
+@pytest.mark.parametrize(("advances_for", "outcome", "seconds"), [(100, "delivered", 100), (50, "timed out", 80)])
+@on_virtual_time
+async def test_the_timeout_counts_from_the_last_acknowledgement(monkeypatch, advances_for, outcome, seconds):
+    time = asyncio.get_running_loop().time
+    began, stream = time(), transports.Stream(Address(scheme="tcp", host="collector", port=514))
+    connection = Mock(has_unacknowledged_data=lambda: time() - began < 100)
+    monkeypatch.setattr(stream, "_connected", AsyncMock(return_value=connection))
+    monkeypatch.setattr(transports, "yielding", nullcontext)
+    monkeypatch.setattr(transports, "sample", lambda _: Sample(0.0, 0.0, min(int(time() - began), advances_for)))
+    try:
+        await stream.put([b"line"])
+        result = "delivered"
+    except TimeoutError:
+        result = "timed out"
+    assert (result, round(time() - began)) == (outcome, seconds)
 
-    def sample(connection):
-        if (number := next(checks)) == 5:
-            is_overdue.set()
-        return Sample(0.0, 0.0, acknowledged_bytes=number)
 
-    monkeypatch.setattr(transports, "sample", sample)
+async def test_a_batch_fails_if_the_collector_resets_the_connection(collector):
+    loop = asyncio.get_running_loop()
     with stream_to(collector) as stream:
-        async with asyncio.timeout(60):
-            sending = asyncio.create_task(stream.put([BATCH]))
-            await is_overdue.wait()
-            received = 0
-            with (await loop.sock_accept(collector))[0] as accepted:
-                while received < len(BATCH):
-                    received += len(await loop.sock_recv(accepted, 1 << 20))
-                await sending
+        sending = asyncio.create_task(stream.put([BATCH]))
+        with (await loop.sock_accept(collector))[0] as accepted:
+            await loop.sock_recv(accepted, 1)
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with pytest.raises(ConnectionError):
+            await sending
 
 
-async def test_a_connection_that_was_closed_during_the_wait_has_broken():
-    with socket.socket() as closed:
-        pass
-    with pytest.raises(ConnectionResetError):
-        await transports._acknowledged(closed)
+def test_batches_over_tls_arrive_once_and_whole_on_the_event_loop_of_the_shipper(tmp_path):
+    authority = Authority(tmp_path / "authority", "localhost")
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(authority.certificate_file, authority.key_file)
+    texts = [f"{number:01000}" for number in range(505)]
+    lines = [f"<14>1 2026-01-01T00:00:00Z node1 web 1 web - {text}".encode() for text in texts]
+    messages = [b"%d %b" % (len(line), line) for line in lines]
+
+    async def send(port):
+        trusted = transports.trusted(str(authority.certificate_file), "", "")
+        with closing(transports.Stream(Address(scheme="tcp+tls", host="localhost", port=port), trusted)) as stream:
+            for message in messages[:5]:
+                await stream.put([message])
+            await stream.put(messages[5:])
+
+    with closing(SyslogStream(context)) as collector:
+        collector.open()
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            runner.run(send(collector.port))
+        assert [message[-1] for message in collector.until(len(texts))] == texts
