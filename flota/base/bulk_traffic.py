@@ -28,6 +28,9 @@ SLOW_LINE = 0.05
 _POLL_INTERVAL = 0.05
 # The queuing delay in seconds above which the rate is lowered.
 _TARGET_DELAY = 0.1
+# The same for connections that share a limit. They send at the same moments, and five packets alone take 0.12 s at
+# 500 kbit/s.
+_SHARED_TARGET_DELAY = 0.2
 # The rate changes at most once in this many seconds, by a factor within these bounds.
 _MIN_STEP = 0.2
 _MIN_GAIN, _MAX_GAIN = 0.5, 1.25
@@ -61,7 +64,8 @@ def sample(connection: socket.socket) -> Sample:
 class Pacer:
     """Derives a rate limit from a connection's queuing delay, once in a round trip. Pure."""
 
-    def __init__(self, first: Sample, now: float) -> None:
+    def __init__(self, first: Sample, now: float, target_delay: float = _TARGET_DELAY) -> None:
+        self._target_delay = target_delay
         self.bytes_per_second = math.inf
         self._acknowledged = first.acknowledged_bytes
         self._since = now
@@ -73,7 +77,7 @@ class Pacer:
             return
         delivered = (latest.acknowledged_bytes - self._acknowledged) / elapsed
         self._acknowledged, self._since = latest.acknowledged_bytes, now
-        if latest.round_trip - latest.shortest_round_trip <= _TARGET_DELAY:
+        if latest.round_trip - latest.shortest_round_trip <= self._target_delay:
             unreached = min(self.bytes_per_second * _UNREACHED_GAIN, delivered * _MAX_HEADROOM)
             self.bytes_per_second = max(self.bytes_per_second, delivered * _MAX_GAIN, unreached)
         elif delivered:
@@ -111,7 +115,7 @@ class ProgramTraffic:
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
-        self._pacer = Pacer(Sample(0.0, 0.0, 0), time.monotonic())
+        self._pacer = Pacer(Sample(0.0, 0.0, 0), time.monotonic(), _SHARED_TARGET_DELAY)
         self._total_bytes = 0
         # The acknowledged bytes by the socket's inode, because no socket is kept between polls.
         self._acknowledged: dict[int, int] = {}

@@ -126,6 +126,7 @@ def upload(monkeypatch):
     ("round_trip", "slow_bytes", "limit"),
     [
         pytest.param(1.0, 80_000, 20_000, id="a queue halves the rate, which the connections share"),
+        pytest.param(0.15, 80_000, -1, id="a packet of each connection is no queue"),
         pytest.param(0.001, 0, -1, id="a LAN has no limit"),
     ],
 )
