@@ -25,9 +25,9 @@ from flota.v1.types_pb2 import VolumeHistory
 
 # Timeouts in seconds. restic itself retries for minutes if a bucket's name is wrong.
 _OPEN_TIMEOUT = 60.0
-# Over SFTP, `restic init` makes 256 directories, which takes about 15 times as many round trips as looking for the
+# Over SFTP, `restic init` makes 256 directories, which takes about seven times as many round trips as looking for the
 # repository. It gets this many times as long.
-_INIT_FACTOR = 30
+_SFTP_INIT_FACTOR = 15
 _STALL_TIMEOUT = 900.0
 # Timeout in seconds for commands that report no progress.
 _LONG_TIMEOUT = 24 * 3600.0
@@ -76,7 +76,7 @@ class Repository:
         """
         began = time.monotonic()
         found, volume, url = await self.id(), self._access.volume, self._access.url
-        init_timeout = max(_OPEN_TIMEOUT, _INIT_FACTOR * (time.monotonic() - began))
+        for_distance = round(_SFTP_INIT_FACTOR * (time.monotonic() - began)) if parse_url(url).kind == "sftp" else 0
         if volume in expected and not found:
             raise _unexpected(f"the repository with the earlier backups is missing from {url}")
         if expected.get(volume, "") not in ("", found):
@@ -86,7 +86,7 @@ class Repository:
             return found
         if expected and not await self._target_has_any(expected):
             raise _unexpected(f"the repositories of other backups are missing from {url}")
-        await self._run(["init"], init_timeout)
+        await self._run(["init"], max(_OPEN_TIMEOUT, for_distance))
         return await self.id()
 
     async def _unlock(self, lost_hosts: Collection[str] = ()) -> None:

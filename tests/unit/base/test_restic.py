@@ -137,9 +137,13 @@ async def test_only_commands_with_a_long_timeout_have_a_low_priority() -> None:
     assert (short, long) == (os.nice(0), min(os.nice(0) + 10, 19))
 
 
-@pytest.mark.parametrize(("seconds_to_look", "expected"), [(0.3, 60), (5, 150)], ids=["LAN", "far target"])
-async def test_a_far_target_gets_more_time_to_create_a_repository(monkeypatch, seconds_to_look, expected) -> None:
-    made, timeouts = Repository(BackupRepository(url="sftp://ann@host/backups")), []
+@pytest.mark.parametrize(
+    ("url", "seconds_to_look", "expected"),
+    [("sftp://ann@host/backups", 0.3, 60), ("sftp://ann@host/backups", 10.01, 150), ("/backups", 10, 60)],
+    ids=["LAN", "far SFTP target", "slow disk"],
+)
+async def test_a_far_sftp_target_gets_more_time_for_a_new_repository(monkeypatch, url, seconds_to_look, expected):
+    made, timeouts = Repository(BackupRepository(url=url)), []
 
     async def run(arguments, seconds):
         timeouts.append((arguments, seconds))
