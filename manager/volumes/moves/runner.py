@@ -1,6 +1,6 @@
 """Runs one move: executes the steps from decide.py through the nodes and the transactions of writes.py.
 
-No state here needs to persist. A new leader restarts the passes, which send only the data that the target lacks.
+Only whether the line is slow has to persist. A new leader restarts the passes, which send what the target lacks.
 """
 
 import asyncio
