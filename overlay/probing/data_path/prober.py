@@ -260,10 +260,11 @@ class DataPathProber:
     def _without_full_size(self, targets: list[_Target], balancers: list[_Balancer]) -> set[Hashable]:
         """Return the paths and balancers of a sample that get only small probes."""
         far = [target for target in targets if self._liveness.is_far(target.peer.node_id)]
-        networks = {target.peer.network_id for target in far}
-        # The probes of the reverse proxy do not leave this node.
-        far_balancers = [one for one in balancers if one.service_id and one.network_id in networks]
-        return self._sampler.without_full_size((target.path for target in far), far_balancers)
+        paths = self._sampler.without_full_size(target.path for target in far)
+        # A balancer follows the paths of its network, so that it is not blamed for their MTU. The probes of the reverse
+        # proxy do not leave this node.
+        networks = {target.peer.network_id for target in far if target.path in paths}
+        return paths.union(one for one in balancers if one.service_id and one.network_id in networks)
 
     def _suspect_paths_to(self, peers: Iterable[NetworkPeer]) -> None:
         """Suspect the paths to tasks that have lost a liveness probe."""

@@ -45,16 +45,13 @@ class Sampler:
         """Up to `limit` of the items, in random order."""
         return self._random.sample(list(items), min(limit, len(items)))
 
-    def without_full_size(self, paths: Iterable[Hashable], balancers: Iterable[Hashable]) -> set[Hashable]:
-        """Return those of a sample's far paths and balancers that need no full-size probe. Call it once per sample.
+    def without_full_size(self, paths: Iterable[Hashable]) -> set[Hashable]:
+        """Return those of a sample's far paths that need no full-size probe. Call it once per sample.
 
-        A path that was not in the last sample always needs one, because it is new or its turn comes rarely. A balancer
-        gets one only together with all paths, so that it is not blamed for a path's MTU.
+        One that was not in the last sample always needs one, because it is new or its turn comes rarely.
         """
         earlier, self._far_paths = self._far_paths, set(paths)
-        if not next(self._samples) % FULL_SIZE_PERIOD:
-            return set()
-        return (earlier & self._far_paths).union(balancers)
+        return earlier & self._far_paths if next(self._samples) % FULL_SIZE_PERIOD else set()
 
     def by_node(self, tasks: Collection[NetworkPeer], services: Set[str]) -> dict[str, NetworkPeer]:
         """Pick one task of the given services on each node. The choice varies from call to call."""

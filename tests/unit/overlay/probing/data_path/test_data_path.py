@@ -151,13 +151,7 @@ def test_a_range_of_ports_needs_no_listener():
 def test_a_far_path_goes_without_a_full_size_probe_only_while_it_is_in_every_sample():
     sampler = Sampler(Random(1))
     samples = ["ab", "a", "ab", "ab", "ab"]
-    assert [sampler.without_full_size(paths, ()) for paths in samples] == [set(), {"a"}, {"a"}, set(), {"a", "b"}]
-
-
-def test_a_far_balancer_gets_a_full_size_probe_only_together_with_all_paths():
-    sampler = Sampler(Random(1))
-    reduced = [sampler.without_full_size("a", balancers) for balancers in ["", "x", "x", "x"]]
-    assert reduced == [set(), {"a", "x"}, {"a", "x"}, set()]
+    assert [sampler.without_full_size(paths) for paths in samples] == [set(), {"a"}, {"a"}, set(), {"a", "b"}]
 
 
 def test_networks_are_sampled_in_rotation():

@@ -359,6 +359,19 @@ async def test_only_far_paths_and_their_balancers_get_fewer_bytes(monkeypatch):
     assert (node.large_syns, sent[4, 8080]) == ({8080: 2, 443: 6}, 6)
 
 
+@virtual
+async def test_a_new_far_balancer_gets_full_size_probes_only_together_with_its_path(monkeypatch):
+    node = Probed(monkeypatch, INGRESS, service("web", INGRESS, answers_probes=True), peer(6, 2, INGRESS))
+    node.far = {"n2"}
+    await node.after(5)
+    node.assign(PUBLISHED)
+    samples = []
+    for _ in range(3):
+        await node.after(10)
+        samples.append((node.counts()["10.0.9.6", 1450], node.large_syns.pop(8080, 0)))
+    assert samples == [(0, 0), (0, 0), (1, 1)]
+
+
 @pytest.mark.parametrize(
     ("loses", "seconds"),
     [
