@@ -6,6 +6,7 @@ import os
 import socket
 import stat
 import struct
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -50,19 +51,31 @@ async def endpoints_of(address: str) -> list[tuple[str, int]]:
 
 def connections_to(host: str, port: int) -> list[socket.socket]:
     """Return duplicates of the sockets that are connected to an IP address and port. The caller closes them. Blocks."""
-    descriptors = []
-    with suppress(OSError, ValueError):
+    try:
         wanted = _address(host), port
+    except ValueError:
+        return []
+    return _connections(lambda peer: peer == wanted)
+
+
+def connections_to_ports(ports: Collection[int]) -> list[socket.socket]:
+    """Like `connections_to`, for these ports of any host."""
+    return _connections(lambda peer: peer[1] in ports)
+
+
+def _connections(is_wanted: Callable[[_Endpoint], bool]) -> list[socket.socket]:
+    peers = {}
+    with suppress(OSError):
         for descriptor in map(int, os.listdir("/proc/self/fd")):
             # Another thread may close a descriptor at any time.
             with suppress(OSError):
                 # Look before duplicating: closing a duplicate of a file would release the process's locks on it.
-                if stat.S_ISSOCK(os.fstat(descriptor).st_mode) and _peer(descriptor) == wanted:
-                    descriptors.append(descriptor)
+                if stat.S_ISSOCK(os.fstat(descriptor).st_mode) and (peer := _peer(descriptor)) and is_wanted(peer):
+                    peers[descriptor] = peer
     found = []
-    for descriptor in descriptors:
+    for descriptor, peer in peers.items():
         with suppress(OSError):
-            found += _duplicate(descriptor, wanted)
+            found += _duplicate(descriptor, peer)
     return found
 
 
@@ -71,15 +84,21 @@ def _duplicate(descriptor: int, peer: _Endpoint) -> list[socket.socket]:
     duplicate = os.dup(descriptor)
     with suppress(OSError):
         if _peer(duplicate) == peer:
-            return [socket.socket(fileno=duplicate)]
+            return [_wrapped(duplicate)]
     os.close(duplicate)
     return []
 
 
+def _wrapped(descriptor: int) -> socket.socket:
+    """Without SOCK_NONBLOCK, Python would make the socket non-blocking in a program that has a default timeout."""
+    return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+
+
 def _peer(descriptor: int) -> _Endpoint | None:
-    borrowed = socket.socket(fileno=descriptor)
+    borrowed = _wrapped(descriptor)
     try:
-        if borrowed.type != socket.SOCK_STREAM or borrowed.family not in (socket.AF_INET, socket.AF_INET6):
+        is_stream = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM
+        if not is_stream or borrowed.family not in (socket.AF_INET, socket.AF_INET6):
             return None
         host, port, *_ = borrowed.getpeername()
         return _address(host), port

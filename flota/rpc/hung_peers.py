@@ -9,7 +9,7 @@ Every remote command imports this module, so it must not import structlog, as fl
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 
 import grpc
@@ -17,11 +17,13 @@ import grpc.aio
 
 from flota.base.bulk_traffic import SLOW_LINE
 from flota.base.deadlines import NEAR_CONNECT_TIMEOUT
-from flota.base.tcp_connections import connections_to, endpoints_of, measure
+from flota.base.tcp_connections import connections_to, connections_to_ports, endpoints_of, measure
 
-# Seconds between checks of a channel, and of its attempt. The kernel reports no event for a silent connection. gRPC
+# Seconds between checks of a channel. The kernel reports no event for a silent connection. gRPC
 # reports a channel's state, but a wait for that cannot be cancelled, and would outlive the block and its event loop.
-_IDLE_INTERVAL, _POLL_INTERVAL = 1.0, 0.1
+_INTERVAL, _MIN_INTERVAL = 1.0, 0.02
+# A channel stays in TRANSIENT_FAILURE while it tries again.
+_CONNECTING = (grpc.ChannelConnectivity.CONNECTING, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
 
 
 def failing_if_hung(channel: grpc.aio.Channel, addresses: Sequence[str]) -> AbstractAsyncContextManager[None]:
@@ -43,26 +45,39 @@ async def failing_hung_attempts(
 
 
 async def _watch(channel: Callable[[], grpc.aio.Channel | None], addresses: Sequence[str]) -> None:
+    ports = {int(port) for address in addresses if (port := address.rpartition(":")[2]).isdecimal()}
+    waits: list[float] = []
     while True:
-        await asyncio.sleep(_IDLE_INTERVAL)
-        if _is_connecting(channel()):
-            endpoints = [endpoint for address in addresses for endpoint in await endpoints_of(address)]
-            while _is_connecting(channel()):
-                for ip, port in endpoints:
-                    await asyncio.to_thread(_shut_down_unanswered, ip, port)
-                await asyncio.sleep(_POLL_INTERVAL)
+        remaining = (NEAR_CONNECT_TIMEOUT - wait for wait in waits if wait < NEAR_CONNECT_TIMEOUT)
+        await asyncio.sleep(max(_MIN_INTERVAL, min([_INTERVAL, *remaining])))
+        current = channel()
+        is_connecting = current is not None and current.get_state() in _CONNECTING
+        waits = await asyncio.to_thread(_waits, ports) if is_connecting else []
+        # Look up names only now. While a name server is silent, the look-up's thread would delay the program's exit.
+        if max(waits, default=0.0) >= NEAR_CONNECT_TIMEOUT:
+            for address in addresses:
+                for ip, port in await endpoints_of(address):
+                    await asyncio.to_thread(_shut_down_overdue, ip, port)
 
 
-def _is_connecting(channel: grpc.aio.Channel | None) -> bool:
-    """False for a channel that has failed and tries again, because no call waits for those attempts."""
-    return channel is not None and channel.get_state() == grpc.ChannelConnectivity.CONNECTING
+def _waits(ports: Collection[int]) -> list[float]:
+    """Return the `_wait` of each connection to these ports. Blocks."""
+    waits = []
+    for connection in connections_to_ports(ports):
+        with connection, suppress(OSError):
+            waits.append(_wait(connection))
+    return waits
 
 
-def _shut_down_unanswered(ip: str, port: int) -> None:
-    """Shut down the near connections whose first message is overdue. One that has ever been answered stays. Blocks."""
+def _shut_down_overdue(ip: str, port: int) -> None:
     for connection in connections_to(ip, port):
         with connection, suppress(OSError):
-            measured = measure(connection)
-            is_unanswered = not measured.received_bytes and measured.since_last_sent >= NEAR_CONNECT_TIMEOUT
-            if is_unanswered and measured.shortest_round_trip < SLOW_LINE:
+            if _wait(connection) >= NEAR_CONNECT_TIMEOUT:
                 connection.shutdown(socket.SHUT_RDWR)
+
+
+def _wait(connection: socket.socket) -> float:
+    """Return the seconds for which a near peer has not answered the first message; 0 for any other. Raises OSError."""
+    measured = measure(connection)
+    is_unanswered = not measured.received_bytes and measured.shortest_round_trip < SLOW_LINE
+    return measured.since_last_sent if is_unanswered else 0.0

@@ -2,11 +2,13 @@
 
 import asyncio
 import gc
+import os
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import aclosing
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import grpc.aio
@@ -33,8 +35,7 @@ SOON = 4
 def hung(monkeypatch) -> Iterator[socket.socket]:
     """A port whose kernel accepts connections, and whose process does not."""
     monkeypatch.setattr(hung_peers, "NEAR_CONNECT_TIMEOUT", 0.05)
-    monkeypatch.setattr(hung_peers, "_IDLE_INTERVAL", 0.01)
-    monkeypatch.setattr(hung_peers, "_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(hung_peers, "_INTERVAL", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server
 
@@ -117,6 +118,42 @@ async def test_any_other_peer_may_complete_its_connection(hung, address, monkeyp
             # An empty SETTINGS frame completes a connection of HTTP/2.
             accepted.sendall(bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]))
             assert await waiting
+
+
+async def test_a_failed_channel_gives_up_its_later_attempts_too(hung, address) -> None:
+    loop = asyncio.get_running_loop()
+    hung.setblocking(False)
+    async with (
+        asyncio.timeout(15),
+        grpc.aio.insecure_channel(address, [("grpc.initial_reconnect_backoff_ms", 100)]) as channel,
+        hung_peers.failing_if_hung(channel, [address]),
+    ):
+        assert not await connects(channel)
+        with (await loop.sock_accept(hung))[0], (await loop.sock_accept(hung))[0] as second:
+            received = [await loop.sock_recv(second, 1000)]
+            while received[-1]:
+                received.append(await loop.sock_recv(second, 1000))
+    assert received[0].startswith(b"PRI * HTTP/2.0")
+
+
+async def test_no_name_is_looked_up_before_a_connection_is_overdue(address, monkeypatch) -> None:
+    checks, look_up = asyncio.Queue(), AsyncMock()
+    monkeypatch.setattr(hung_peers, "endpoints_of", look_up)
+    resolving = Mock(get_state=lambda: checks.put_nowait(None) or grpc.ChannelConnectivity.CONNECTING)
+    async with hung_peers.failing_if_hung(resolving, [address]):
+        await checks.get()
+        await checks.get()
+    look_up.assert_not_called()
+
+
+def test_the_other_sockets_of_a_program_with_a_default_timeout_keep_blocking(hung) -> None:
+    with socket.create_connection(hung.getsockname()) as own:
+        socket.setdefaulttimeout(5)
+        try:
+            assert len(hung_peers._waits({hung.getsockname()[1]})) == 1
+        finally:
+            socket.setdefaulttimeout(None)
+        assert os.get_blocking(own.fileno())
 
 
 async def test_a_block_leaves_no_wait_behind_on_a_channel_that_stays_open(address) -> None:
