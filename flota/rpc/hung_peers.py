@@ -45,7 +45,7 @@ async def failing_hung_attempts(
 
 
 async def _watch(channel: Callable[[], grpc.aio.Channel | None], addresses: Sequence[str]) -> None:
-    ports = {int(port) for address in addresses if (port := address.rpartition(":")[2]).isdecimal()}
+    ports = {int(text) for address in addresses if (text := address.rpartition(":")[2]).isdecimal()}
     waits: list[float] = []
     while True:
         remaining = (NEAR_CONNECT_TIMEOUT - wait for wait in waits if wait < NEAR_CONNECT_TIMEOUT)
