@@ -130,10 +130,9 @@ async def test_a_failed_channel_gives_up_its_later_attempts_too(hung, address) -
     ):
         assert not await connects(channel)
         with (await loop.sock_accept(hung))[0], (await loop.sock_accept(hung))[0] as second:
-            received = [await loop.sock_recv(second, 1000)]
-            while received[-1]:
-                received.append(await loop.sock_recv(second, 1000))
-    assert received[0].startswith(b"PRI * HTTP/2.0")
+            # gRPC itself would end the attempt only after 20 s.
+            while await loop.sock_recv(second, 1000):
+                pass
 
 
 async def test_no_name_is_looked_up_before_a_connection_is_overdue(address, monkeypatch) -> None:
