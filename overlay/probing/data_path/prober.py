@@ -170,7 +170,9 @@ class DataPathProber:
             networks = [*ingress, *self._sampler.networks(sources.keys() - ingress)]
             new_targets = list(self._sample_paths(sources, networks))
             new_balancers = self._sample_balancers(networks)
-            reduced = self._without_full_size(new_targets, new_balancers)
+            # Balancers are probed only in their network's turn, which must not always fall on a reduced sample.
+            in_turn = [target for target in new_targets if target.peer.network_id in networks]
+            reduced = self._without_full_size(in_turn, new_balancers)
             targets += new_targets
             balancers += new_balancers
         large = len(targets) + len(balancers) + (_BURST_SIZE - 1) * len(self._paths)

@@ -29,6 +29,7 @@ from tests.unit.overlay.testbed import (
     changed,
     in_testbed,
     is_readable,
+    network,
     port,
     service,
     task,
@@ -370,6 +371,20 @@ async def test_a_new_far_balancer_gets_full_size_probes_only_together_with_its_p
         await node.after(10)
         samples.append((node.counts()["10.0.9.6", 1450], node.large_syns.pop(8080, 0)))
     assert samples == [(0, 0), (0, 0), (1, 1)]
+
+
+@pytest.mark.parametrize("node_of_seventh", [2, 3], ids=["the same node", "a node that has no other network"])
+@virtual
+async def test_every_far_balancer_gets_full_size_probes_while_nine_networks_take_turns(monkeypatch, node_of_seventh):
+    places, assigned = [network(20 + number, f"net{number}", ipv6=False) for number in range(9)], []
+    for place in places:
+        other = peer(6, node_of_seventh if place is places[6] else 2, place)
+        assigned += [place, service("web", place, 100, answers_probes=True), peer(5, 1, place), other]
+    node = Probed(monkeypatch, *assigned)
+    node.tasks["web5"], node.far = task("web5", *places), {"n2", "n3"}
+    await node.after(15)
+    await node.after(300)
+    assert all(node.counts()[f"10.0.{20 + number}.100", 1450] for number in range(9))
 
 
 @pytest.mark.parametrize(
