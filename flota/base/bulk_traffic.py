@@ -3,34 +3,26 @@
 A loss-based congestion control (CUBIC, Reno) sends until a packet is lost, and so fills a modem's buffer, which may
 hold seconds of data. Inside `yielding`, a thread watches the connection's round trip. While that is a LAN's, nothing
 changes. Once it is longer, the connection gets BBR, which keeps the queue short. If the kernel lacks BBR, the thread
-limits the connection's rate by the queuing delay, in the manner of RFC 6817. `ProgramTraffic` limits the
+limits the connection's rate by the queuing delay, in the manner of RFC 6817. program_traffic.py limits the
 connections of a child process in the same way.
 
 Only the sending end needs this. It does not shorten the queue in the socket itself.
 """
 
-import fcntl
 import math
-import os
 import socket
 import struct
-import termios
 import threading
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
-
-from flota.base.other_processes import borrow_connections
 
 # A connection whose round trip, including any queue, is at least this many seconds is on a slow line.
 SLOW_LINE = 0.05
 _POLL_INTERVAL = 0.05
 # The queuing delay in seconds above which the rate is lowered.
 _TARGET_DELAY = 0.1
-# The same for connections that share a limit. They send at the same moments, and five packets alone take 0.12 s at
-# 500 kbit/s.
-_SHARED_TARGET_DELAY = 0.2
 # The rate changes at most once in this many seconds, by a factor within these bounds.
 _MIN_STEP = 0.2
 _MIN_GAIN, _MAX_GAIN = 0.5, 1.25
@@ -103,53 +95,6 @@ def yielding(descriptor: int) -> Iterator[None]:
             watcher.join()
 
 
-class ProgramTraffic:
-    """Makes the TCP connections of a running program and its descendants yield. Call `poll` until it exits.
-
-    The connections share one rate limit. BBR does not suffice: of several connections, each takes the others' queue
-    for a part of the line, and together they fill the buffer.
-    """
-
-    # In seconds. The round trips of connections that share a thin line change slowly, so shorter steps overreact.
-    POLL_INTERVAL = 1.0
-
-    def __init__(self, pid: int) -> None:
-        self._pid = pid
-        self._pacer = Pacer(Sample(0.0, 0.0, 0), time.monotonic(), _SHARED_TARGET_DELAY)
-        self._total_bytes = 0
-        # The acknowledged bytes by the socket's inode, because no socket is kept between polls.
-        self._acknowledged: dict[int, int] = {}
-
-    def poll(self) -> int:
-        """Adjust the limit. Return the bytes that have arrived since the last poll, or 0 on a LAN. Blocks."""
-        # The program reports the errors of its connections.
-        with ExitStack() as stack, suppress(OSError):
-            connections = {os.fstat(one.fileno()).st_ino: one for one in borrow_connections(self._pid, stack)}
-            if connections:
-                return self._adjust(connections)
-        return 0
-
-    def _adjust(self, connections: Mapping[int, socket.socket]) -> int:
-        samples = {inode: sample(connection) for inode, connection in connections.items()}
-        arrived = {inode: one.acknowledged_bytes - self._acknowledged.get(inode, 0) for inode, one in samples.items()}
-        self._acknowledged = {inode: one.acknowledged_bytes for inode, one in samples.items()}
-        new_bytes = sum(arrived.values())
-        self._total_bytes += new_bytes
-        # Take the busiest connection's round trip, because an idle one's is out of date.
-        round_trip = samples[max(arrived, key=arrived.__getitem__)].round_trip
-        shortest = min(one.shortest_round_trip for one in samples.values())
-        self._pacer.observe(Sample(round_trip, shortest, self._total_bytes), time.monotonic())
-        senders = max(1, sum(map(_is_sending, connections.values())))
-        for connection in connections.values():
-            _limit(connection, self._pacer.bytes_per_second / senders)
-        return new_bytes if round_trip >= SLOW_LINE else 0
-
-
-def _is_sending(connection: socket.socket) -> bool:
-    """Whether the connection has data that is not yet acknowledged. Raises OSError."""
-    return any(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))
-
-
 def _watch(connection: socket.socket, ended: threading.Event) -> None:
     # The owner of the connection reports its errors.
     with suppress(OSError):
@@ -172,10 +117,11 @@ def _pace(connection: socket.socket, ended: threading.Event) -> None:
     pacer = Pacer(sample(connection), time.monotonic())
     while not ended.wait(_POLL_INTERVAL):
         pacer.observe(sample(connection), time.monotonic())
-        _limit(connection, pacer.bytes_per_second)
-    _limit(connection, math.inf)
+        limit_rate(connection, pacer.bytes_per_second)
+    limit_rate(connection, math.inf)
 
 
-def _limit(connection: socket.socket, bytes_per_second: float) -> None:
+def limit_rate(connection: socket.socket, bytes_per_second: float) -> None:
+    """Limit the rate at which a TCP connection sends; infinity removes the limit. Raises OSError."""
     rate = int(min(bytes_per_second, _UNLIMITED))
     connection.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, struct.pack("=I", rate))

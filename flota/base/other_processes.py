@@ -5,11 +5,11 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 
 # The number is the same on all architectures. glibc has a wrapper only from 2.36 on.
 _SYS_PIDFD_GETFD = 438
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def parent(pid: int) -> int:
@@ -56,7 +56,7 @@ def borrow_connections(pid: int, stack: ExitStack) -> Iterator[socket.socket]:
 
 def _duplicate(pidfd: int, descriptor: int) -> socket.socket:
     """Return a duplicate of another process's socket. Raises OSError."""
-    duplicate = _libc.syscall(_SYS_PIDFD_GETFD, pidfd, descriptor, 0)
+    duplicate = _libc().syscall(_SYS_PIDFD_GETFD, pidfd, descriptor, 0)
     if duplicate < 0:
         raise OSError(ctypes.get_errno(), "pidfd_getfd failed")
     try:
@@ -64,3 +64,9 @@ def _duplicate(pidfd: int, descriptor: int) -> socket.socket:
     except OSError:
         os.close(duplicate)
         raise
+
+
+@cache
+def _libc() -> "ctypes.CDLL":
+    """Loaded on first use, because a client on another system imports this module too."""
+    return ctypes.CDLL(None, use_errno=True)

@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
-from flota.base.bulk_traffic import ProgramTraffic
 from flota.base.complete_io import DISK_ERRORS
 from flota.base.memory_budgets import PROGRAMS
+from flota.base.program_traffic import ProgramTraffic
 from flota.base.programs import DEVNULL, PIPE, Child
 from flota.base.restic.access import MAX_REASON, ResticError
 

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.base import bulk_traffic, other_processes
-from flota.base.bulk_traffic import Pacer, ProgramTraffic, Sample
+from flota.base import bulk_traffic, other_processes, program_traffic
+from flota.base.bulk_traffic import Pacer, Sample
+from flota.base.program_traffic import ProgramTraffic
 
 STEP = 0.01
 
@@ -104,7 +105,7 @@ def test_without_bbr_a_queue_limits_the_rate_until_the_block_ends(connection, mo
 @pytest.fixture
 def upload(monkeypatch):
     """A program's traffic, whose clock advances a second with each poll, and two full connections of its child."""
-    monkeypatch.setattr(bulk_traffic, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+    monkeypatch.setattr(program_traffic, "time", SimpleNamespace(monotonic=itertools.count().__next__))
     with ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         connections = [stack.enter_context(socket.create_connection(server.getsockname())) for _ in range(2)]
@@ -132,7 +133,7 @@ def upload(monkeypatch):
 )
 def test_the_connections_of_a_programs_child_yield(upload, monkeypatch, round_trip, slow_bytes, limit):
     traffic, connections = upload
-    monkeypatch.setattr(bulk_traffic, "sample", lambda _: Sample(round_trip, 0.001, 40_000))
+    monkeypatch.setattr(program_traffic, "sample", lambda _: Sample(round_trip, 0.001, 40_000))
     descriptors = os.listdir("/proc/self/fd")
     assert traffic.poll() == slow_bytes
     assert list(map(limit_of, connections)) == [limit, limit]
@@ -144,7 +145,7 @@ def test_the_connections_of_a_programs_child_yield(upload, monkeypatch, round_tr
 @pytest.mark.needs("bash")
 def test_a_program_is_left_as_it_is_if_the_kernel_refuses_its_sockets(upload, monkeypatch):
     traffic, connections = upload
-    monkeypatch.setattr(bulk_traffic, "sample", lambda _: Sample(1.0, 0.001, 40_000))
-    monkeypatch.setattr(other_processes, "_libc", SimpleNamespace(syscall=lambda *_: -1))
+    monkeypatch.setattr(program_traffic, "sample", lambda _: Sample(1.0, 0.001, 40_000))
+    monkeypatch.setattr(other_processes, "_libc", lambda: SimpleNamespace(syscall=lambda *_: -1))
     assert traffic.poll() == 0
     assert list(map(limit_of, connections)) == [-1, -1]

@@ -138,17 +138,17 @@ async def test_only_commands_with_a_long_timeout_have_a_low_priority() -> None:
 
 
 @pytest.mark.parametrize(
-    ("url", "seconds_to_look", "expected"),
+    ("url", "check_seconds", "expected"),
     [("sftp://ann@host/backups", 0.3, 60), ("sftp://ann@host/backups", 10.01, 150), ("/backups", 10, 60)],
     ids=["LAN", "far SFTP target", "slow disk"],
 )
-async def test_a_far_sftp_target_gets_more_time_for_a_new_repository(monkeypatch, url, seconds_to_look, expected):
+async def test_a_far_sftp_target_gets_more_time_for_a_new_repository(monkeypatch, url, check_seconds, expected):
     made, timeouts = Repository(BackupRepository(url=url)), []
 
     async def run(arguments, seconds):
         timeouts.append((arguments, seconds))
 
-    monkeypatch.setattr(repository, "time", SimpleNamespace(monotonic=iter([0, seconds_to_look]).__next__))
+    monkeypatch.setattr(repository, "time", SimpleNamespace(monotonic=iter([0, check_seconds]).__next__))
     monkeypatch.setattr(made, "id", AsyncMock(side_effect=["", "new"]))
     monkeypatch.setattr(made, "_run", run)
     assert await made.prepare({}) == "new"
