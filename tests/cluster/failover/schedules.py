@@ -1,10 +1,16 @@
 """A scheduled job and a notifier, across two changes of the leader."""
 
+from flota.v1.notifications_pb2 import ListNotifiersRequest
 from flota.v1.schedules_pb2 import JobRun
 from tests.cluster.failover.stages import Stage
 from tests.cluster.orchestration.jobs import JOB, history
 from tests.cluster.waiting import wait_until
 from tests.cluster.webhook import receiver
+
+
+def _outbox(swarm, name):
+    notifiers = swarm.control("m2").ListNotifiers(ListNotifiersRequest(), timeout=60).notifiers
+    return next(notifier.outbox for notifier in notifiers if notifier.name == name)
 
 
 def dead_leader_is_reported_once_and_no_run_is_duplicated(swarm, folder):
@@ -22,11 +28,13 @@ def dead_leader_is_reported_once_and_no_run_is_duplicated(swarm, folder):
 
         yield Stage.KILLED
         wait_until(lambda: len(messages) == 2, "the new leader reports the old one", 120)
+        # A leader that ends before it has recorded the delivery makes the next one repeat the message.
+        wait_until(lambda: not _outbox(swarm, "hook"), "the delivery is recorded")
         yield Stage.RESTARTED
         wait_until(lambda: len(messages) == 3, "the return is reported", 120)
         lost = messages[1]["message"]
         assert lost.startswith("node m1 is lost")
-        assert [one["message"] for one in messages[1:]] == [lost, f"Resolved: {lost.splitlines()[0]}"]
+        assert [one["message"] for one in messages[1:]] == [lost, f"Resolved: {lost.splitlines()[0]}"], messages
 
         runs = history(swarm, "tick", "m2")
         assert {run.state for run in runs} == {JobRun.STATE_SUCCEEDED}
