@@ -166,5 +166,6 @@ def full_thin_pool(scene):
     """
     m1.exec(["sh", "-ec", script, str(scene.folder / "pool"), str(m1.disk / "flota/volumes/thin/_data")])
     back_up = ["flota", "volume", "backup", "create", "--to", "locker", "--pause", "30s", "thin"]
-    assert "the disk has failed a write" in m1.exec(back_up, check=False).stderr
+    error = m1.exec(back_up, check=False).stderr
+    assert "the disk has failed a write" in error, error
     scene.run_fix((yield))
