@@ -133,15 +133,20 @@ class ProblemLab:
 
         self._wait(is_down, f"{node} is down")
 
+    def create_volume(self, node, volume):
+        """Create a volume, and wait until the managers know it. Before that, they cannot back it up."""
+        self.flota("volume", "create", "--node", node, volume)
+        self._wait(lambda: self._reports(node, volume), f"{node} reports volume {volume}")
+
     def wait_until_used(self, node, volume):
         """Wait until the managers know that a task has used the volume. Before that, they cannot miss its data."""
+        self._wait(
+            lambda: any(report.generation for report in self._reports(node, volume)), f"{node} reports volume {volume}"
+        )
 
-        def is_used():
-            with LabSwarm(self.lab) as swarm:
-                volumes = swarm.nodes()[node].description.volumes
-            return any(reported.name == volume and reported.generation for reported in volumes)
-
-        self._wait(is_used, f"{node} reports volume {volume}")
+    def _reports(self, node, volume):
+        with LabSwarm(self.lab) as swarm:
+            return [report for report in swarm.nodes()[node].description.volumes if report.name == volume]
 
     def fault(self, node, name):
         """The file that switches on a fault of injection/sitecustomize.py."""

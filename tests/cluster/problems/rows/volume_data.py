@@ -38,7 +38,7 @@ def bad_blocks(scene):
     m1, image = scene.nodes["m1"], scene.folder / "worn.img"
     (shelf := scene.folder / "shelf").mkdir()
     target(m1, "shelf", str(shelf))
-    scene.flota("volume", "create", "--node", "m1", "worn")
+    scene.create_volume("m1", "worn")
     # The file system's own blocks are at the beginning of the disk, which then loses its end.
     script = """
         truncate -s 16M $0; mkfs.ext4 -q -b 4096 -O ^has_journal $0; mount -o loop $0 $1; cd $1
@@ -157,7 +157,7 @@ def full_thin_pool(scene):
     for name in ("pool", "locker"):
         (scene.folder / name).mkdir()
     target(m1, "locker", str(scene.folder / "locker"))
-    scene.flota("volume", "create", "--node", "m1", "thin")
+    scene.create_volume("m1", "thin")
     # The volume has a disk of its own, so the other rows' volumes are not affected.
     script = """
         mount -t tmpfs -o size=4M pool $0; truncate -s 32M $0/disk; mkfs.ext4 -q -O ^has_journal $0/disk
