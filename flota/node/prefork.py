@@ -35,6 +35,7 @@ _IMPORTS = (
     "cryptography.hazmat.backends.openssl.backend",
     "encodings.idna",
     "prometheus_client.core",
+    "termios",
     "tomllib",
     "flota.rpc.auth.authentication",
     "flota.base.child",
