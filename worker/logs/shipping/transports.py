@@ -66,10 +66,13 @@ class _Connection(NamedTuple):
     def has_unacknowledged_data(self) -> bool:
         """Whether written data is still in this process or in the kernel. Raises OSError."""
         connection = self.plain.get_extra_info("socket")
-        if self.plain.is_closing() or _is_closed(connection):
-            raise self.reader.exception() or ConnectionResetError("the connection broke")
-        in_process = self.writer.transport.get_write_buffer_size() or self.plain.get_write_buffer_size()
-        return bool(in_process) or any(fcntl.ioctl(connection.fileno(), _SIOCOUTQ, bytes(4)))
+        if not self.plain.is_closing():
+            in_process = self.writer.transport.get_write_buffer_size() or self.plain.get_write_buffer_size()
+            in_kernel = any(fcntl.ioctl(connection.fileno(), _SIOCOUTQ, bytes(4)))
+            # Check the state last, because a reset empties the queue too.
+            if not _is_closed(connection):
+                return bool(in_process) or in_kernel
+        raise self.reader.exception() or ConnectionResetError("the connection broke")
 
 
 class Stream:

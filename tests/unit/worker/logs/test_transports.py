@@ -1,6 +1,7 @@
 """A batch of lines is delivered when all of it has arrived. It fails when no more arrives, not for taking long."""
 
 import asyncio
+import select
 import socket
 import ssl
 import struct
@@ -65,6 +66,19 @@ async def test_a_batch_fails_if_the_collector_resets_the_connection(collector):
             accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with pytest.raises(ConnectionError):
             await sending
+
+
+async def test_a_reset_just_before_the_send_queue_is_read_is_no_delivery(collector, monkeypatch):
+    def reset_and_read(*arguments):
+        collector.setblocking(True)
+        with collector.accept()[0] as accepted:
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        assert select.select([arguments[0]], [], [], 60)[0]
+        return bytes(4)
+
+    monkeypatch.setattr(transports, "fcntl", Mock(ioctl=reset_and_read))
+    with stream_to(collector) as stream, pytest.raises(ConnectionError):
+        await stream.put([b"line"])
 
 
 def test_batches_over_tls_arrive_once_and_whole_on_the_event_loop_of_the_shipper(tmp_path):
