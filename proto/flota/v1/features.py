@@ -16,6 +16,7 @@ and never compares levels or version strings itself. A field of a spec that need
 | 10 | 0.8.0 |
 | 11 | 0.9.0 |
 | 12 | 0.10.0 |
+| 13 | 0.11.0 |
 """
 
 from collections.abc import Iterator
@@ -30,11 +31,11 @@ from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.port_ranges import first_ports
 from flota.v1.types_pb2 import EndpointSpec
 
-LEVEL = 12
+LEVEL = 13
 # Nodes report the version of their release, not a level.
 _LEVEL_OF_RELEASE = {
     "0.1.": 3, "0.2.": 4, "0.3.": 5, "0.4.": 6, "0.5.": 7, "0.6.": 8, "0.7.": 9, "0.8.": 10, "0.9.": 11,
-    "0.10.": 12,
+    "0.10.": 12, "0.11.": 13,
 }  # fmt: skip
 
 

@@ -67,7 +67,7 @@ async def test_a_node_with_a_lower_feature_level_cannot_join_as_a_manager() -> N
 
 
 @pytest.mark.parametrize(
-    ("version", "level"), [("0.1.0", 3), ("0.2.0", 4), ("0.2.0+1", 4), ("0.3.0", 5), ("0.10.0", LEVEL)]
+    ("version", "level"), [("0.1.0", 3), ("0.2.0", 4), ("0.2.0+1", 4), ("0.3.0", 5), ("0.11.0", LEVEL)]
 )
 def test_a_node_supports_the_features_of_its_release(version, level):
     node = Node()
