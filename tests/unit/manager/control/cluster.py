@@ -6,6 +6,7 @@ Tests themselves store the objects that workers, the allocator and the scheduler
 import asyncio
 from random import Random
 
+from flota.base.format_versions import release
 from flota.manager.bootstrap import create_cluster, first_identity
 from flota.manager.clock import Clock, SystemClock, timestamp
 from flota.manager.control.event_summaries import summarize
@@ -156,5 +157,5 @@ def describe(node: Node, hostname: str, address: str) -> None:
     node.description.hostname = hostname
     node.description.platform.architecture, node.description.platform.os = "amd64", "linux"
     node.description.resources.nano_cpus, node.description.resources.memory_bytes = 2_000_000_000, 4 << 30
-    node.description.engine.version = "0.1.0"
+    node.description.engine.version = release()
     node.status.state, node.status.address = READY, address

@@ -4,6 +4,7 @@ import pytest
 
 from flota.manager.operations.address_capacity import capacity, too_small, use_of
 from flota.manager.store import LocalProposer, Store, Transaction
+from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig, TaskState
 
@@ -86,7 +87,7 @@ async def test_a_growing_network_causes_a_warning_only_beyond_its_maximum_size()
     LocalProposer(store)
     app = Network(id="n1", ipam=[IpamConfig(subnet="10.1.2.0/29", gateway="10.1.2.1")])
     app.spec.annotations.name = "app"
-    await store.update(lambda tx: (tx.create(Cluster(id="c", feature_level=3)), tx.create(app)))
+    await store.update(lambda tx: (tx.create(Cluster(id="c", feature_level=LEVEL)), tx.create(app)))
     service = Service(id="web")
     service.spec.task.networks.add(target="n1")
     service.spec.replicated.replicas = 5000

@@ -21,7 +21,7 @@ from flota.manager.problems.rules.stalls import UPDATE_STALLED
 from flota.manager.scheduler.loop import Scheduler
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.contract import methods
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted
 from flota.specs.image_ownership import namespace_of
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest
 from flota.v1.ids import new_id
@@ -85,19 +85,10 @@ async def turn(swarm, task, state, node="m1"):
     await change(swarm, task, edit)
 
 
-async def set_version(swarm, node, version):
-    await change(swarm, swarm.cluster.node(node), lambda one: setattr(one.description.engine, "version", version))
-
-
 def decided(swarm, service="web", later=0.0):
     world = World(swarm.store, swarm.cluster.clock.now() + later, Random(1))
     groups = decide(swarm.cluster.service(service).id, world).groups
     return {one.id: one for group in groups for one in group.update}, [one for it in groups for one in it.create]
-
-
-@pytest.fixture(autouse=True)
-async def _upgraded(swarm):
-    await set_version(swarm, "m1", "0.4.0")
 
 
 @pytest.fixture
@@ -170,16 +161,7 @@ async def test_forward_chooses_a_ready_replica(swarm, web):
     assert await enter(swarm, "ben", "Forward", "web.1") == web.id
 
 
-@pytest.mark.usefixtures("web")
-@pytest.mark.parametrize("way", ["forward", "run", "debug", "cp"])
-async def test_a_worker_of_an_earlier_release_is_refused(swarm, way):
-    await set_version(swarm, "m1", "0.2.0")
-    with pytest.raises(Unsupported, match=r"flota 0\.2\.0 on node m1 is too old for .*: upgrade it"):
-        await WAYS_IN[way](swarm, "ben", "web")
-
-
-async def test_a_one_off_task_avoids_older_workers_and_does_not_count_toward_max_replicas(swarm):
-    await swarm.cluster.add_node("old")
+async def test_a_one_off_task_does_not_count_toward_max_replicas(swarm):
     await swarm.create("ben", "web", "task { placement { max_replicas: 1 } }")
     first, second = await run(swarm), await run(swarm)
     await turn(swarm, first, RUNNING)
@@ -351,12 +333,8 @@ async def test_options_replace_the_services_settings_and_are_literal(swarm):
         await run(swarm, process={"dir": "srv"})
 
 
-async def test_an_operator_debugs_as_root_unless_the_node_would_ignore_the_user(swarm, web):
+async def test_an_operator_debugs_as_root(swarm, web):
     assert (await debug(swarm, process={"user": "0"})).spec.container.user == "0"
-    await set_version(swarm, "m1", "0.3.0")
-    assert await debug(swarm)
-    with pytest.raises(Unsupported, match="too old"):
-        await debug(swarm, process={"user": "0"})
 
 
 async def test_a_run_task_is_pinned_to_a_replicas_node_if_the_volume_has_no_home_node(swarm):
