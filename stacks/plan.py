@@ -164,10 +164,6 @@ class DeployPlan:
         return cls(stack, tuple(map(step, message.steps)))
 
 
-# The released name of what `flota.client.stacks.actions.plan` returns.
-Plan = DeployPlan
-
-
 def plan(
     stack: Stack,
     stack_state: StackState,

@@ -58,16 +58,12 @@ class Waiter:
         rollback_wanted: bool = False,
         goals: Mapping[str, Goal] | None = None,
         stall_timeout: float | None = None,
-        *,
-        standstill: float | None = None,
     ) -> None:
         """`goals` maps service ids to goals; the default goal is STABLE.
 
         The wait fails after `stall_timeout` seconds without progress, plus the update's configured pauses. None means
-        no limit. `standstill` is the former name of `stall_timeout`, kept for compatibility.
+        no limit.
         """
-        if stall_timeout is None:
-            stall_timeout = standstill
         self._session = session
         self._spec_versions = {service.id: service.spec_version.index for service in services}
         self._services = {

@@ -22,8 +22,8 @@ from unittest.mock import patch
 from google.protobuf.json_format import MessageToDict
 from ruamel.yaml import YAML
 
+from flota.cli.arguments.environment import read_environment
 from flota.cli.commands.service_create import create
-from flota.cli.environment import read_environment
 from flota.cli.service.flags import spec_of_flags
 from flota.cli.stack.project import load_stack
 from flota.manager.orchestrator.model.tasks import new_task

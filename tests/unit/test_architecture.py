@@ -3,9 +3,7 @@
 import ast
 import functools
 import graphlib
-import importlib
 import re
-import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -15,8 +13,6 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
-
-from flota.former_names import MOVED as FORMER_NAMES
 
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = {f"flota.{init.parent.name}": init.parent.resolve() for init in ROOT.glob("flota/*/__init__.py")}
@@ -46,8 +42,6 @@ for package, below in MAY_IMPORT.items():
     if package == "flota.rpc" or "flota.rpc" in below:
         below.add("flota.base")
 
-# Compatibility modules for third-party imports. Each only re-exports from the new location.
-MOVED = {"flota/node/lab/__init__.py", "proto/flota/v1/security_options.py", "proto/flota/v1/service_defaults.py"}
 
 # Commands that run another front end.
 ALSO = {
@@ -177,28 +171,6 @@ def test_every_imported_library_is_a_declared_dependency() -> None:
     assert sorted(undeclared) == []
 
 
-def test_former_import_names_give_the_current_modules() -> None:
-    for former, current in {**FORMER_NAMES, "gateway.endpoints.exec": "docker_api.endpoints.exec"}.items():
-        assert importlib.import_module(f"flota.{former}") is importlib.import_module(f"flota.{current}")
-
-
-@pytest.mark.slow
-def test_an_older_daemon_can_start_a_program_by_its_former_name() -> None:
-    old, new = (
-        subprocess.run([sys.executable, "-P", "-m", name, "--help"], input=b"", capture_output=True, timeout=60)
-        for name in ("flota.gateway", "flota.docker_api")
-    )
-    assert (old.returncode, old.stdout) == (new.returncode, new.stdout)
-    assert old.stdout
-
-
-@pytest.mark.slow
-def test_flota_uses_no_former_import_names() -> None:
-    former = tuple(f"flota.{name}." for name in FORMER_NAMES)
-    used = {module for folder in FOLDERS.values() for file in folder.rglob("*.py") for module in imports_of(file)}
-    assert [module for module in used if f"{module}.".startswith(former)] == []
-
-
 @pytest.mark.parametrize("package", sorted(MAY_IMPORT))
 def test_imports_point_down(package: str) -> None:
     wrong = [
@@ -206,7 +178,6 @@ def test_imports_point_down(package: str) -> None:
         for file in sorted((ROOT / FOLDERS[package]).rglob("*.py"))
         for module in sorted(imports_of(file))
         if package_of(module) not in MAY_IMPORT[package] | {package} | ALSO.get(str(file.relative_to(ROOT)), set())
-        and str(file.relative_to(ROOT)) not in MOVED
     ]
     assert wrong == []
 

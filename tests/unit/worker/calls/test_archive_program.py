@@ -34,11 +34,6 @@ def run(root: Path, *arguments: str, data: bytes = b"") -> subprocess.CompletedP
     return subprocess.run([sys.executable, "-P", "-m", PROGRAM, str(root), *arguments], input=data, capture_output=True)
 
 
-def test_an_older_daemon_can_copy_a_file_with_the_programs_former_name(root: Path) -> None:
-    command = [sys.executable, "-P", "-m", "flota.worker.standalone.archive", str(root), "read", "/etc/group"]
-    assert b"container:x:0:" in subprocess.check_output(command)
-
-
 @pytest.mark.parametrize("work", ["read", "export", "layer"])
 def test_names_of_users_are_not_looked_up_in_the_container(root: Path, work: str) -> None:
     done = run(root, work, "/")
