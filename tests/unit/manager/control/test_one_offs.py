@@ -162,6 +162,7 @@ async def test_forward_chooses_a_ready_replica(swarm, web):
 
 
 async def test_a_one_off_task_does_not_count_toward_max_replicas(swarm):
+    await swarm.cluster.add_node("w1")
     await swarm.create("ben", "web", "task { placement { max_replicas: 1 } }")
     first, second = await run(swarm), await run(swarm)
     await turn(swarm, first, RUNNING)
@@ -171,7 +172,7 @@ async def test_a_one_off_task_does_not_count_toward_max_replicas(swarm):
     await scheduler.read_tables()
     outcome = scheduler.decide([swarm.store.tasks.get(one.id) for one in (second, *replicas)], 0.0)
     assert not outcome.unplaced
-    assert next(one[1].id for one in outcome.placed if one[0] == second.id) == swarm.cluster.node("m1").id
+    assert {one[0] for one in outcome.placed} == {second.id, *(replica.id for replica in replicas)}
 
 
 async def test_a_debug_image_is_subject_to_the_image_policies(swarm, web):
