@@ -17,7 +17,6 @@ from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.following_pb2 import FollowSpec, ListFollowedStacksResponse
 from flota.v1.stack_pb2 import DeployInput
 from tests.simulation.orchestration.followed import followed
-from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
 
@@ -186,19 +185,6 @@ async def test_a_previously_unset_variable_is_reported_and_a_newly_unset_one_fai
         await asyncio.sleep(200)
         assert world.container().env == ["V=3:a:b"]
         assert not await found(world.store, world.clock.now(), "variable-unset")
-
-
-@on_virtual_time
-async def test_no_new_status_fields_are_stored_below_feature_level_5():
-    async with followed() as world:
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
-        await world.follow(shop(1), paths=["compose.yml"])
-        await world.push(shop(2))
-        assert world.state == ("synced", "c2")
-        # This record cannot wait for a level: the next revision hides which release deployed the stack.
-        assert [field.name for field, _ in world.status.ListFields() if field.number >= 30] == ["env_file_values"]
-        with pytest.raises(FailedPrecondition, match=r"needs flota 0.3.0"):
-            await world.do(git_sync.suspend, "shop", True)
 
 
 @on_virtual_time

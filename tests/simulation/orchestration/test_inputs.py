@@ -228,13 +228,11 @@ async def test_she_rotates_a_password_also_in_the_deploy_of_an_admins_commit(tea
         assert await world.records("UpdateService", user="ann") == [("user eve", ["ann"], False)]
 
 
-@pytest.mark.parametrize("level", [11, 12])
 @on_virtual_time
-async def test_she_removes_and_creates_a_secret_of_an_earlier_release_to_rotate_and_scale(team, level):
+async def test_she_removes_and_creates_a_secret_to_rotate_and_scale(team):
     async with team() as world:
         keys = "env_file: .env, volumes: ['$DIR:/srv'], deploy: {replicas: $N}"
         await world.follow_with("PASSWORD=one\nDIR=/srv\nN=1", web(keys))
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", level))
         await world.do(secrets_and_configs.remove_file, SECRET, "shop_env", True, user="ann")
         await world.store_file("shop_env", "PASSWORD=two\nDIR=/srv\nN=2")
         await change_cluster(world, lambda cluster: cluster.users.pop("ann"))
@@ -242,20 +240,8 @@ async def test_she_removes_and_creates_a_secret_of_an_earlier_release_to_rotate_
         await asyncio.sleep(100)
         assert (world.state[0], len(world.task_ids("web"))) == ("synced", 2), world.status.failure
         stored = world.store.followed_stacks.by_name("shop")
-        assert (b"one" in stored.replaced_variables.accepted) == (level == 12), "an earlier leader would show it"
+        assert b"one" in stored.replaced_variables.accepted
         assert not GitSync._shown(GitSync, stored).HasField("replaced_variables")
-
-
-@pytest.mark.parametrize(("folder", "is_deployed"), [("/srv", True), ("/etc", False)])
-@on_virtual_time
-async def test_her_rotation_just_after_an_upgrade_does_not_block_commits(team, folder, is_deployed):
-    async with team() as world:
-        keys = "environment: {PASSWORD: $PASSWORD}, volumes: ['$DIR:/srv']"
-        await world.follow_with("PASSWORD=one\nDIR=/srv", web(keys))
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 11))
-        await world.store_file("shop_env", f"PASSWORD=two\nDIR={folder}")
-        await world.push(web(f"{keys}, command: new"))
-        assert (world.state[0], world.container().mounts[0].source) == ("synced" if is_deployed else "failed", "/srv")
 
 
 @pytest.mark.parametrize("way_on", ["undo", "admin stores", "follow"])

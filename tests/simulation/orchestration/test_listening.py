@@ -9,7 +9,7 @@ import pytest
 
 from flota.manager.control.servicer import Control
 from flota.specs.rollout.status import evaluate
-from flota.v1.control_pb2 import CreateServiceRequest, UpdateServiceRequest
+from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
 from flota.worker.runtime.processes import Completed
@@ -257,17 +257,3 @@ async def test_the_fix_of_a_first_version_that_crashes_has_to_listen(monkeypatch
         web = await deploy_debugged(world, "crasher", 2, order)
         await asyncio.sleep(30)
         assert await result_of_update(world, web, fix) == result
-
-
-@pytest.mark.parametrize(
-    ("ports", "release", "warns"), [("80", "0.7.0", True), ("80", "0.8.0", False), ("none", "0.7.0", False)]
-)
-@virtual
-async def test_a_list_of_ports_names_a_node_that_cannot_enforce_it(ports, release, warns):
-    async with SlowWeather(1).alive(nodes=1) as world:
-        await world.change_node(world.machines[0].id, lambda node: setattr(node.description.engine, "version", release))
-        spec = world.spec("web")
-        spec.wait_for_ports = ports
-        control = Control(world.store, world.clock, world.rng, list)
-        answer = await control.CreateService(CreateServiceRequest(spec=spec), None)
-        assert any("may start without its ports" in warning for warning in answer.warnings) == warns

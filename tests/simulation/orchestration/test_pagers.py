@@ -9,7 +9,6 @@ from flota.manager.controllers.notifications import decide, outbox
 from flota.manager.controllers.notifications.conditions import Condition
 from flota.manager.operations import acknowledgements, notifiers, services
 from flota.manager.raft.interface import NoQuorum
-from flota.rpc.errors import FailedPrecondition
 from flota.specs.problems import is_advice
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Node
@@ -213,15 +212,6 @@ async def test_a_failing_notifier_is_reported_to_the_others():
         await world.do(notifiers.create_notifier, "n2", "", "https://hangs", ["heartbeat"])
         await asyncio.sleep(300)
         assert receiver.take() == ["heartbeat heartbeat fails: no answer"]
-
-
-@pytest.mark.parametrize("topic", ["heartbeat", "deployed", "all"])
-@on_virtual_time
-async def test_new_topics_require_feature_level_5(topic):
-    async with notified() as (world, _):
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
-        with pytest.raises(FailedPrecondition, match=r"needs flota 0.3.0"):
-            await world.do(notifiers.create_notifier, "n2", "", HEARTBEAT, [topic])
 
 
 @pytest.mark.parametrize(("topics", "announced"), [((), False), (("all",), False), (("all", "deployed"), True)])

@@ -9,10 +9,9 @@ from flota.manager.operations import acknowledgements
 from flota.manager.problems import catalogue
 from flota.manager.problems.loop import Problems
 from flota.manager.problems.model import each_service
-from flota.rpc.errors import FailedPrecondition
 from flota.specs.problems import is_advice, state_word
 from flota.v1.problems_pb2 import AcknowledgeProblemsRequest, PastProblem
-from tests.simulation.orchestration.scheduled import change_cluster, jobs
+from tests.simulation.orchestration.scheduled import jobs
 from tests.simulation.scenes import on_virtual_time
 
 ONE_PER_NODE = "task { placement { max_replicas: 1 } }"
@@ -107,20 +106,6 @@ async def test_a_lasting_problem_causes_no_further_writes():
 
 
 @on_virtual_time
-async def test_problems_are_not_stored_below_feature_level_5():
-    async with short_of_a_replica() as (world, leader):
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
-        assert await leader.states_after(100) == ["active"]
-        assert not len(world.store.problems)
-        with pytest.raises(FailedPrecondition, match=r"an acknowledgement needs flota 0.3.0"):
-            await leader.acknowledge(60)
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 5))
-        await asyncio.sleep(10)
-        leader.take_over()
-        assert await leader.states_after(1) == ["active"]
-
-
-@on_virtual_time
 async def test_a_rule_that_raises_is_a_problem_and_hides_no_other():
     def defective(view, service):
         raise KeyError("s3cret")
@@ -147,14 +132,3 @@ async def test_the_history_keeps_start_and_end_through_changes_of_leader():
         (entry,) = world.store.table(PastProblem)
         assert (entry.code, entry.name, entry.occurrences) == ("service-replicas", "web", 1)
         assert (entry.start.seconds - began, entry.end.seconds - began) == pytest.approx((0, 200), abs=3)
-
-
-@on_virtual_time
-async def test_the_history_begins_at_feature_level_9():
-    async with short_of_a_replica() as (world, leader):
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 8))
-        assert await leader.states_after(100) == ["active"]
-        assert not len(world.store.table(PastProblem))
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 9))
-        await asyncio.sleep(10)
-        assert len(world.store.table(PastProblem)) == 1

@@ -1,10 +1,12 @@
 """Scheduled jobs on virtual time, with the real store, operations and loops (docs/reference/schedules.md)."""
 
 import asyncio
+import copy
 from datetime import UTC, date, datetime, time, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
+from google.protobuf import text_format
 
 from flota.manager.clock import timestamp
 from flota.manager.control.event_summaries import summarize
@@ -474,13 +476,13 @@ async def test_cronjob_labels_are_ignored_on_servers_and_adopted_after_an_upgrad
         assert "restarted whenever it ends" in schedule_warnings(await world.add(labels(), "server"))[0]
         with pytest.raises(InvalidArgument, match=r"invalid label swarm.cronjob.schedule 'often': five fields"):
             await world.add(f"{NO_RESTART} {labels(schedule='often')}")
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 3))
-        with pytest.raises(FailedPrecondition, match=r"a schedule needs flota 0.2.0"):
-            await world.add()
-        await world.add(f"{NO_RESTART} {labels(schedule='CRON_TZ=Asia/Kolkata 0 * * * *', skip_running='true')}")
+        await world.add(NO_RESTART)
         await asyncio.sleep(10)
         before = {task.id for task in world.running()}
-        await change_cluster(world, lambda cluster: setattr(cluster, "feature_level", 4))
+        # Release 0.1.0 stored the labels, and ran the service like any other.
+        stored = copy.deepcopy(world.service())
+        text_format.Merge(labels(schedule="CRON_TZ=Asia/Kolkata 0 * * * *", skip_running="true"), stored.spec)
+        await world.store.update(lambda tx: tx.update(stored))
         await world.until_time("00:40:00")
         assert world.runs() == ["manual-0 running", "00:30 skipped"]
         assert len(before) == 2

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from flota.manager.orchestrator.model import update_status
-from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, TaskState, UpdateStatus
 from tests.simulation.orchestration.verdicts import (
     COMPLETED,
@@ -318,30 +317,5 @@ def test_failures_up_to_exactly_the_ratio_are_tolerated():
             await new_image(world, web_id, "bad")
             assert await verdict(world, web_id) == COMPLETED
             assert status(world, web_id).message == "update completed, though 7 of 10 new tasks failed"
-
-    run(story())
-
-
-@pytest.mark.parametrize("start_first", [False, True])
-def test_an_update_finishes_without_standby_tasks_at_feature_level_3(start_first):
-    def lower_level(tx):
-        cluster = Cluster()
-        cluster.CopyFrom(next(iter(tx.clusters)))
-        cluster.feature_level = 3
-        tx.update(cluster)
-
-    async def story():
-        async with World(245).alive(2) as world:
-            await world.store.update(lower_level)
-            spec = web(2, start_first=start_first)
-            spec.update.failure_action = ROLLBACK
-            spec.update.deadline.seconds = 20
-            web_id = await running(world, spec, 2)
-            await world.update(web_id, fits_nowhere)
-            await asyncio.sleep(10)
-            assert len(world.up(web_id)) == (2 if start_first else 1)
-            assert not any(task.standby for task in world.tasks(web_id))
-            assert await verdict(world, web_id) == ROLLED_BACK
-            assert images(world, web_id) == ["app:1"] * 2
 
     run(story())

@@ -83,8 +83,6 @@ class UpdateRules:
         if newly_evicted and node and unchanged and node_fits(task.spec.placement.constraints, node):
             yield f"{task.id} is evicted from a node that fulfils its constraints"
         stopped = before.desired_state == before.status.state == _RUNNING < task.desired_state and not task.on_trial
-        # Standby tasks require feature level 4.
-        stopped = stopped and store.cluster is not None and store.cluster.feature_level >= 4
         if stopped and task.decisions and task.decisions[-1].text.startswith(("replaced by", "moved", "stops first")):
             others = [one for one in store.tasks.by("slot", (task.service_id, place_of(task))) if one.id != task.id]
             placed = [one for one in others if one.room_after or one.status.state >= TaskState.TASK_STATE_ASSIGNED]

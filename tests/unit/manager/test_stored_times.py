@@ -14,12 +14,12 @@ from flota.manager.store import LocalProposer, Store
 from flota.manager.stored_times import AGES, CALENDAR, DISPLAY, EXPIRIES, WAITS, clamp, timestamp_fields
 from flota.specs.notifications import DEPLOYED
 from flota.stacks.records import HOLDER, LEASE_SECONDS, TURN, record_name
-from flota.v1 import features
 from flota.v1.notifications_pb2 import Notifier
-from flota.v1.objects_pb2 import Cluster, Config
+from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackBatch, StackRun
 from flota.v1.stack_records import RECORD
 from flota.v1.store_pb2 import Object
+from tests.present_release import new_cluster
 
 # Modules of the manager that may read the machine's clock. All others get a Clock.
 WALL_CLOCK_READERS = {
@@ -55,7 +55,7 @@ async def test_future_timestamps_of_notifiers_and_deploys_are_clamped_to_the_cor
     now, clock = 1.8e9, SimpleNamespace(now=lambda: 2.2e9)
     store = Store(clock)
     LocalProposer(store)
-    await store.update(lambda tx: tx.create(Cluster(id="c", feature_level=features.LEVEL)))
+    await store.update(lambda tx: tx.create(new_cluster("c")))
     for thing in (Notifier(id="n", name="n", topics=[DEPLOYED]), StackRun(id="r", finished=True), StackBatch(id="b")):
         await store.update(lambda tx, thing=thing: tx.create(thing))
     clock.now = lambda: now

@@ -7,8 +7,9 @@ import pytest
 
 from flota.manager.allocator.loop import Allocator
 from flota.manager.store import LocalProposer, Store, Transaction
-from flota.v1.objects_pb2 import Cluster, Network, Service, Task
+from flota.v1.objects_pb2 import Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig, TaskState
+from tests.present_release import new_cluster
 from tests.simulation.virtual_time import VirtualClock, run
 from tests.unit.manager.allocator.networks import network
 
@@ -33,7 +34,7 @@ def web(replicas: int, target: str = "app") -> Callable[[Transaction], None]:
 
 
 def outcome(
-    replicas: int, app: Network, pool: str = "10.20.0.0/16", length: int = 29, services: int = 0, level: int = 3
+    replicas: int, app: Network, pool: str = "10.20.0.0/16", length: int = 29, services: int = 0
 ) -> tuple[Store, list[Task]]:
     """Run the allocator until it is idle. Return the store and the tasks of the service `web`.
 
@@ -46,7 +47,7 @@ def outcome(
         allocator = Allocator(store, VirtualClock())
 
         def create(tx: Transaction) -> None:
-            tx.create(Cluster(id="c", address_pools=[pool], subnet_length=length, feature_level=level))
+            tx.create(new_cluster("c", address_pools=[pool], subnet_length=length))
             tx.create(app)
 
             for number in range(services):
@@ -83,12 +84,6 @@ def test_a_network_also_grows_for_virtual_ips() -> None:
     assert len(virtual) == 41
     assert {task.status.state for task in tasks} == {PENDING}
     assert not virtual & {task.networks[0].addresses[0] for task in tasks}
-
-
-def test_a_network_does_not_grow_below_feature_level_3() -> None:
-    store, tasks = outcome(10, network("app"), level=2)
-    assert len(store.networks.get("app").ipam) == 1
-    assert [task.status.state for task in tasks].count(NEW) == 6
 
 
 @pytest.mark.parametrize(

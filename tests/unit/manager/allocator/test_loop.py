@@ -11,9 +11,10 @@ from flota.manager.allocator.loop import Allocator
 from flota.manager.raft.interface import NoQuorum
 from flota.manager.store import LocalProposer, Store
 from flota.manager.watch_loop import RETRY_DELAY
-from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task
+from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import EndpointSpec, TaskState
+from tests.present_release import new_cluster
 from tests.simulation.virtual_time import VirtualClock, run
 
 NEW, PENDING, FAILED = TaskState.TASK_STATE_NEW, TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_FAILED
@@ -174,7 +175,7 @@ def test_a_network_waits_for_the_removal_of_the_one_that_has_its_subnet():
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_a_network_waits_for_a_nodes_bridge_to_leave_the_pool(is_removed):
     async def story(leader, store):
-        cluster = Cluster(id="c", address_pools=["10.9.0.0/24"], subnet_length=24)
+        cluster = new_cluster("c", address_pools=["10.9.0.0/24"], subnet_length=24)
         await leader.change(cluster, Node(id="n", description={"bridge_subnets": ["10.9.0.0/24"]}), network("app"))
         assert not store.networks.get("app").ipam
         node = store.nodes.get("n")
@@ -187,7 +188,7 @@ def test_a_network_waits_for_a_nodes_bridge_to_leave_the_pool(is_removed):
 def test_a_network_grows_although_the_first_commit_of_its_new_subnet_fails():
     async def story(leader, store):
         web = service("web")
-        cluster = Cluster(id="c", address_pools=["10.9.0.0/24"], subnet_length=29, feature_level=3)
+        cluster = new_cluster("c", address_pools=["10.9.0.0/24"], subnet_length=29)
         tasks = (task(f"t{slot}", web, slot) for slot in range(1, CAPACITY))
         await leader.change(cluster, network("app", ipv6_enabled=True), web, *tasks)
         await leader.change(task("last", web, CAPACITY), failures=1)
@@ -334,7 +335,7 @@ def test_objects_that_are_removed_while_they_wait_are_forgotten():
 def test_a_routine_change_retries_no_waiting_object():
     async def story(leader, store):
         web, labelled = service("web"), {"annotations": {"labels": {"tier": "front"}}}
-        cluster = Cluster(id="c", renumbering={"network_ids": ["app"]})
+        cluster = new_cluster("c", renumbering={"network_ids": ["app"]})
         await leader.change(cluster, network("app", SMALL_SUBNET), Node(id="n"), web, task("t", web), Task(id="bare"))
         await leader.change(network("waiting", SMALL_SUBNET))
         attempts = leader.allocator._allocate = Mock(wraps=leader.allocator._allocate)
@@ -403,7 +404,7 @@ def test_a_task_can_outlive_its_network():
 
 def test_a_service_without_tasks_follows_a_renumbering():
     async def story(leader, store):
-        await leader.change(Cluster(id="c", address_pools=["10.8.0.0/16"], subnet_length=24))
+        await leader.change(new_cluster("c", address_pools=["10.8.0.0/16"], subnet_length=24))
         await leader.change(network("app", SMALL_SUBNET), service("web"))
         await leader.change(update=[edited(store.cluster, renumbering={"number": 1, "network_ids": ["app"]})])
         assert store.services.get("web").endpoint.virtual_ips[0].address == "10.8.0.2/24"

@@ -41,10 +41,11 @@ from flota.v1.dispatcher_pb2 import (
 )
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub, add_DispatcherServicer_to_server
 from flota.v1.logs_pb2_grpc import add_LogBrokerServicer_to_server, add_LogsServicer_to_server
-from flota.v1.objects_pb2 import Cluster, Network, Node, NodeDescription, Service, Task
+from flota.v1.objects_pb2 import Network, Node, NodeDescription, Service, Task
 from flota.v1.tasks_pb2_grpc import add_NodeCallsServicer_to_server, add_TasksServicer_to_server
 from flota.v1.types_pb2 import NodeRole, NodeState, Peer, TaskState, TaskStatus
 from tests.addresses import free_address
+from tests.present_release import new_cluster
 
 WORKER, MANAGER = NodeRole.NODE_ROLE_WORKER, NodeRole.NODE_ROLE_MANAGER
 UNKNOWN, DOWN = NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DOWN
@@ -317,7 +318,7 @@ class DispatcherSwarm:
         add_NodeCallsServicer_to_server(self.node_calls, server)
         add_TasksServicer_to_server(TaskCalls(self.store, self.node_calls), server)
         await server.start()
-        cluster = Cluster(id="c1")
+        cluster = new_cluster("c1")
         cluster.spec.annotations.name = "default"
         cluster.spec.dispatcher.heartbeat_period.FromNanoseconds(int(self._period * 1e9))
         await self.create(cluster)

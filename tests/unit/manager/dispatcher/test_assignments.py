@@ -16,6 +16,7 @@ from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service
 from flota.v1.reverse_proxy import CERTIFICATE, PAGE, PURPOSE
 from flota.v1.types_pb2 import EndpointSpec, NodeState, NodeTunnels, PortConfig, TaskState
 from tests.examples import soak
+from tests.present_release import new_cluster
 from tests.unit.manager.dispatcher.swarm import ASSIGNED, DOWN, RUNNING, Held, network, service, task
 
 PENDING, STARTING, READY = TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_READY
@@ -237,7 +238,7 @@ def placed(node_id: str, address: str, has_key: bool) -> Node:
 
 
 def with_tunnels(policy: "NodeTunnels.ValueType") -> Cluster:
-    made = Cluster(id="cluster")
+    made = new_cluster("cluster")
     made.spec.node_tunnels = policy
     return made
 
@@ -419,7 +420,7 @@ async def test_only_reverse_proxy_nodes_receive_routes_and_certificates() -> Non
         return found
 
     assert doors() == {"w1", "w2"}
-    cluster = Cluster(id="cluster")
+    cluster = new_cluster("cluster")
     cluster.spec.front_door_constraints.append("node.labels.edge==yes")
     await world.put(cluster)
     assert doors() == set()
@@ -486,11 +487,11 @@ async def test_an_unreachable_node_still_gets_replies_until_another_node_has_its
 
 
 async def test_the_dashboards_route_alone_enables_the_reverse_proxy() -> None:
-    world, cluster = AssignmentFeed(), Cluster(id="c")
+    world, cluster = AssignmentFeed(), new_cluster("c")
     node = Node(id="w1", status={"state": READY_NODE, "address": "10.0.0.1"})
     await world.put(ingress(), node, cluster)
     for route, port, wanted in (("admin.test", 8443, ["admin.test"]), ("admin.test", 0, []), ("", 8443, [])):
-        cluster = Cluster(id="c", spec={"dashboard": {"route": route, "port": port}})
+        cluster = new_cluster("c", spec={"dashboard": {"route": route, "port": port}})
         await world.put(cluster)
         fresh = Assignments(world.store, world.touch)
         do_at_once(fresh.begin())

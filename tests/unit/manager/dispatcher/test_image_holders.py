@@ -3,12 +3,8 @@
 from collections import Counter
 from random import Random
 
-import grpc.aio
-import pytest
-
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.layer_claims import LayerClaims
-from flota.v1 import features
 from flota.v1.dispatcher_pb2 import HeartbeatRequest
 from flota.v1.images_pb2 import (
     ClaimLayerRequest,
@@ -40,9 +36,6 @@ async def test_a_worker_can_look_up_only_the_images_of_its_own_tasks(swarm: Disp
     await two.join()
     held = HeldImages(port=7946, images=[HeldImage(id=ID, tags=[NAME])])
     await one.stub.Heartbeat(HeartbeatRequest(session_id=one.session_id, images=held))
-    with pytest.raises(grpc.aio.AioRpcError, match="ten minutes after the last manager was upgraded"):
-        await ask(two, NAME)
-    await swarm.change("c1", lambda cluster: setattr(cluster, "feature_level", features.IMAGE_IDS.level), "clusters")
     assert await ask(two, ID) == await ask(two, NAME) == GetImageHoldersResponse()
 
     assert not await allowed(one, "n2")
@@ -147,7 +140,6 @@ def test_an_image_is_lost_only_when_every_node_has_reported() -> None:
 
 
 async def test_a_tag_does_not_resolve_to_the_image_of_a_removed_node(swarm: DispatcherSwarm) -> None:
-    await swarm.change("c1", lambda cluster: setattr(cluster, "feature_level", features.IMAGE_IDS.level), "clusters")
     for name, image_id, created in (("n1", ID, 10), ("n2", "newer", 20)):
         agent = await swarm.node(name)
         await agent.join()

@@ -29,10 +29,10 @@ from textwrap import dedent
 
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.service_decision import decide
-from flota.v1.features import LEVEL
-from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import UpdateStatus
+from tests.present_release import new_cluster
 from tests.unit.manager.orchestrator.tables import RUNNING, Tables
 from tests.unit.manager.orchestrator.traits import NOW, apply_trait
 
@@ -51,9 +51,9 @@ class Situation:
         self._traits = {"cluster": "", "web": "", "task": "", "n1": ""}
         self._traits |= dict(word.partition("=")[::2] for word in text.replace(", ", ",").split())
         self.in_words: list[str] = []
-        self.tables = tables = Tables()
+        self.tables = tables = Tables(with_cluster=False)
         self.world = World(tables, tables.now, Random(0))
-        self.cluster = self._add(tables.clusters, Cluster(id="cluster", feature_level=LEVEL))
+        self.cluster = self._add(tables.clusters, new_cluster("cluster"))
         tables.cluster = self.cluster
         self._add(tables.volume_homes, VolumeHome(id="home", name="data", node_id="n1", epoch=1, used_in_epoch=1))
         self.n1, self.n2 = map(self._node, ("n1", "n2"))

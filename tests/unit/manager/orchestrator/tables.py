@@ -1,8 +1,10 @@
 """In-memory cluster tables for testing decisions without a store."""
 
+import copy
 from random import Random
 
 from flota.manager.clock import timestamp
+from flota.manager.confirmations import is_asked, note_answer
 from flota.manager.memory_usage import MemoryUsage
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.service_decision import decide
@@ -13,6 +15,7 @@ from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.target_ports import target_ports_of
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from tests.present_release import new_cluster
 
 State = "TaskState.ValueType"
 RUNNING, READY, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_READY, TaskState.TASK_STATE_SHUTDOWN
@@ -28,7 +31,7 @@ class Tables:
     waits_restart_at = 0.0
     memory_usage = MemoryUsage()
 
-    def __init__(self) -> None:
+    def __init__(self, *, with_cluster: bool = True) -> None:
         self.nodes: Table[Node] = Table(KINDS["node"])
         self.services: Table[Service] = Table(KINDS["service"])
         self.tasks: Table[Task] = Table(KINDS["task"])
@@ -46,6 +49,8 @@ class Tables:
         self.now = 1000.0
         self.version = 1
         self._rng = Random(1)
+        if with_cluster:
+            self.clusters.put(new_cluster())
 
     def node(
         self,
@@ -147,6 +152,19 @@ class Tables:
                 elif isinstance(obj, Service):
                     self.services.put(obj)
         return decision
+
+    def decide_and_confirm(self) -> None:
+        """Decide. If that asks nodes whether their tasks still run, let them confirm at once, and decide again."""
+        self.decide()
+        if any(map(is_asked, self.tasks)):
+            self.confirm()
+            self.decide()
+
+    def confirm(self) -> None:
+        """Let the nodes answer each request for a confirmation."""
+        for task in copy.deepcopy(list(filter(is_asked, self.tasks))):
+            note_answer(task)
+            self.tasks.put(task)
 
     def _stamp(self, obj: object) -> None:
         self.version += 1

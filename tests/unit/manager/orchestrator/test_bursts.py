@@ -28,9 +28,10 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import Unavailable
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, SessionRequest
-from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction, StoreTransaction
 from flota.v1.types_pb2 import NodeState, TaskState
+from tests.present_release import new_cluster
 from tests.unit.manager.orchestrator.tables import RUNNING, Tables
 
 SERVICES, REPLICAS = 8, 500
@@ -68,7 +69,7 @@ async def test_tasks_of_many_new_services_are_created_in_batches(monkeypatch: py
     rounds.count(Allocation, "allocate_task")
 
     def create(tx: Transaction) -> None:
-        tx.create(Cluster(id="c1"))
+        tx.create(new_cluster("c1"))
         for number in range(SERVICES):
             service = Service(id=f"s{number}")
             service.spec.annotations.name = service.id
@@ -108,7 +109,7 @@ async def test_a_new_leader_reads_a_large_store_step_by_step(monkeypatch: pytest
         service.spec.annotations.name = "web"
         service.spec.replicated.replicas = REPLICAS * 4
         node.status.state = NodeState.NODE_STATE_READY
-        for thing in (Cluster(id="c1"), service, node):
+        for thing in (new_cluster("c1"), service, node):
             tx.create(thing)
 
     await store.update(begin)

@@ -7,8 +7,7 @@ from flota.manager.orchestrator.supervision.disruption import JOB_TIMEOUT, waits
 from flota.specs.rollout.drains import drain_of
 from flota.specs.rollout.shortfalls import shortfall_of
 from flota.specs.rollout.status import evaluate
-from flota.v1.features import LEVEL
-from flota.v1.objects_pb2 import Cluster, Task
+from flota.v1.objects_pb2 import Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, RolloutCause, TaskState
@@ -54,7 +53,6 @@ def web(*, quorum=False, parallelism=1, **fields) -> ServiceSpec:
 
 def swarm(spec: ServiceSpec, replicas: int | None = 2) -> Tables:
     tables = Tables()
-    tables.clusters.put(Cluster(id="c", feature_level=LEVEL))
     tables.node("n1")
     tables.node("n2")
     tables.node("down", NodeState.NODE_STATE_DOWN)

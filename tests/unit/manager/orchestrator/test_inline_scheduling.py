@@ -10,9 +10,10 @@ from flota.manager.leader_loops import leader_loops
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.store.schema import StoreObject
 from flota.rpc.errors import Unavailable
-from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task
+from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction, StoreTransaction
 from flota.v1.types_pb2 import NodeState, TaskState
+from tests.present_release import new_cluster
 
 ASSIGNED, PENDING = TaskState.TASK_STATE_ASSIGNED, TaskState.TASK_STATE_PENDING
 CPU = 1_000_000_000
@@ -60,7 +61,7 @@ async def first_events(things: Iterable[StoreObject], tasks: int, losses: int = 
     network.spec.annotations.name = "back"
 
     def create(tx: Transaction) -> None:
-        for thing in (Cluster(id="c1"), network, *things):
+        for thing in (new_cluster("c1"), network, *things):
             tx.create(thing)
 
     running = [asyncio.create_task(loop.run()) for loop in leader_loops(store, SystemClock(), Random(1))]

@@ -57,6 +57,8 @@ def test_start_first_keeps_the_old_task_until_the_new_one_is_healthy_or_monitore
         assert update.tables.get(old).desired_state == RUNNING
         assert update.new().count("app:2") == 1, "the slot is busy meanwhile"
         update.tables.now += after
+        update.tables.decide()
+        update.tables.confirm()
     assert update.tables.get(new).on_trial, "visitors go to the old one"
     [both] = [group for group in update.tables.decide().groups if len(group.update) == 2]
     assert [(one.id, one.on_trial, one.desired_state) for one in both.update if isinstance(one, Task)] == [
@@ -204,6 +206,8 @@ def test_an_update_completes_only_after_the_monitor_time_of_the_last_slot() -> N
     assert update.state == UpdateStatus.STATE_UPDATING
     update.tables.now += 5
     update.tables.decide()
+    assert update.state == UpdateStatus.STATE_UPDATING, "the node has not confirmed the task yet"
+    update.tables.decide_and_confirm()
     assert update.state == UpdateStatus.STATE_COMPLETED
 
 

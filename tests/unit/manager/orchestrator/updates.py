@@ -63,5 +63,5 @@ class Update:
                     self.tables.turn(task, task.desired_state)
                 elif task.status.state == RUNNING and task.spec.container.image == bad:
                     self.tables.turn(task, FAILED)
-            self.tables.decide()
+            self.tables.decide_and_confirm()
             self.tables.now += seconds + 0.001

@@ -3,8 +3,9 @@
 import pytest
 
 from flota.manager.scheduler.eligibility import eligible_nodes, next_task, why_excluded
-from flota.v1.objects_pb2 import Cluster, Network, Service
+from flota.v1.objects_pb2 import Network, Service
 from flota.v1.types_pb2 import PortConfig, TaskState
+from tests.present_release import new_cluster
 from tests.unit.manager.scheduler.objects import DOWN, HOST_PORT, node, service, store_of, task
 
 
@@ -65,7 +66,7 @@ def test_the_nodes_of_a_service_are_known_before_it_is_stored():
 
 def test_only_the_oldest_node_may_lack_the_required_tunnels():
     nodes = [node(f"n{number}", status__address=f"203.0.113.{number}") for number in (1, 2)]
-    store = store_of(Cluster(id="c", spec={"node_tunnels": "NODE_TUNNELS_REQUIRED"}), Network(id="back"), *nodes)
+    store = store_of(new_cluster("c", spec={"node_tunnels": "NODE_TUNNELS_REQUIRED"}), Network(id="back"), *nodes)
     moving = task("t", spec__networks=[{"target": "back"}])
     assert [found.id for found in store.nodes if why_excluded(moving, found, store)] == ["n2"]
 

@@ -5,7 +5,8 @@ import pytest
 from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.replacement_fit import Successions, waits_for_addresses
 from flota.manager.scheduler.slot_reservations import SlotReservations
-from flota.v1.objects_pb2 import Cluster, Task
+from flota.v1.objects_pb2 import Task
+from tests.present_release import new_cluster
 from tests.unit.manager.scheduler.objects import (
     CPU,
     DOWN,
@@ -62,7 +63,7 @@ def test_a_global_service_claims_the_nodes_on_which_its_task_will_come(fields, l
         ({}, [service("web")], True),
         ({}, [], False),
         ({}, [service("web", **NEVER)], False),
-        ({}, [service("web"), changed(Cluster(id="c"), **NEVER)], False),
+        ({}, [service("web"), changed(new_cluster("c"), **NEVER)], False),
         ({}, [service("web"), task("spare", "b", slot=2)], False),
         *(
             (fields, [service("web")], False)

@@ -15,10 +15,10 @@ from flota.rpc.errors import Unavailable
 from flota.simulation.virtual_time import VirtualClock
 from flota.specs.ownership import STACK
 from flota.v1.backups_pb2 import BackupTarget
-from flota.v1.features import LEVEL
-from flota.v1.objects_pb2 import Cluster, VolumeHome
+from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
 from flota.v1.types_pb2 import TaskStatus
+from tests.present_release import new_cluster
 from tests.simulation.virtual_time import run
 from tests.unit.manager.scheduler.objects import (
     BEFORE_REBOOT,
@@ -74,10 +74,10 @@ class Leader:
         return {id: info.cpu // CPU for id, info in self.scheduler.view().nodes.nodes.items()}
 
 
-def lead(story, *objects, level=LEVEL):
+def lead(story, *objects):
     async def main():
         leader = Leader()
-        await leader.create(Cluster(id="c", feature_level=level))
+        await leader.create(new_cluster("c"))
         await leader.create(*objects)
         async with TaskGroup() as group:
             loop = group.create_task(leader.scheduler.run())
@@ -156,18 +156,18 @@ def test_a_pending_task_is_retried_only_with_a_reason_and_is_not_written_again(m
     lead(story, node("a"), service("db"), changed(DB, **MOUNTS), task("new", cpus=1, **mounts))
 
 
-@pytest.mark.parametrize(("level", "node_id"), [(7, ""), (8, ""), (8, "a")])
-def test_the_codes_of_a_pending_task_follow_its_error_once_no_earlier_release_can_lead(level, node_id):
+@pytest.mark.parametrize("node_id", ["", "a"])
+def test_the_codes_of_a_pending_task_follow_its_error(node_id):
     async def story(leader):
         causes = [(await leader.settled("new")).status.causes]
         for change in [("tasks", "db", None), ("nodes", "a", {"spec__annotations__labels": {"disk": "ssd"}})]:
             await leader.change(*change)
             causes.append((await leader.settled("new")).status.causes)
         expected = [[TaskStatus.CAUSE_INSUFFICIENT_RESOURCES], [TaskStatus.CAUSE_UNMET_CONSTRAINTS], []]
-        assert causes == (expected if level == 8 else [[], [], []])
+        assert causes == expected
 
     new = changed(task("new", cpus=1), node_id=node_id, spec__placement__constraints=["node.labels.disk==ssd"])
-    lead(story, node("a"), DB, new, level=level)
+    lead(story, node("a"), DB, new)
 
 
 @pytest.mark.parametrize("cpus", [1, 5], ids=["assignment", "explanation"])
