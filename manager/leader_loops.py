@@ -3,7 +3,6 @@
 A loop keeps no state beyond the store's. After a restart or a leader change, it starts by reading the store.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,7 +29,6 @@ from flota.manager.nodecalls import NodeCalls
 from flota.manager.nodecalls.registry import WorkerRegistry, keep_image
 from flota.manager.operations import Operations
 from flota.manager.operations.rollbacks import rollback_refusal
-from flota.manager.operations.slice_meaning import record_stored_meanings
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.moves.enforcer import ConstraintEnforcer
@@ -120,21 +118,12 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         """Delay a loop until a restore has finished. Services that wait for the restore would look failed to it."""
         return replace(group, until_allowed=partial(wait_while, store, is_restoring))
 
-    recording = asyncio.Lock()
-
-    async def record_meanings() -> None:
-        async with recording:
-            await record_stored_meanings(store)
-
     groups = [
-        LoopGroup("scheduling", scheduling, is_essential=True, until_allowed=record_meanings),
+        LoopGroup("scheduling", scheduling, is_essential=True),
         _alone(lambda: ConstraintEnforcer(store, clock)),
         _alone(lambda: Orphans(store, clock)),
-        replace(_alone(lambda: Homes(store, clock)), until_allowed=record_meanings),
-        replace(
-            _alone(lambda: BindTracker(store, clock, parts.check_task if parts else None)),
-            until_allowed=record_meanings,
-        ),
+        _alone(lambda: Homes(store, clock)),
+        _alone(lambda: BindTracker(store, clock, parts.check_task if parts else None)),
         _alone(lambda: TaskReaper(store, clock)),
         _alone(lambda: RolloutRecorder(store, clock)),
         external(_alone(lambda: Schedules(operations))),

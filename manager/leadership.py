@@ -1,12 +1,14 @@
 """Runs the leader's loops while this manager leads, and restarts those that fail.
 
-Each group of loops (leader_loops.py) is restarted independently, with backoff, and starts again from the store.
-Leadership is transferred only if the essential group keeps failing: no task starts without it, and it may work on
-another manager.
+The migrations finish first. Each group of loops (leader_loops.py) is then restarted independently, with backoff, and
+starts again from the store.
+Leadership is transferred only if the migrations or the essential group keep failing: no task starts without them, and
+they may work on another manager.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 import structlog
 
@@ -31,10 +33,15 @@ class LeaderSupervisor:
     """`groups` is called at the start of each term and after each step of the clock. Exceptions go to `health`."""
 
     def __init__(
-        self, raft: RaftNode, groups: Callable[[], Sequence[LoopGroup]], health: LoopHealth, clock_steps: ClockSteps
+        self,
+        raft: RaftNode,
+        migrate: Callable[[], Awaitable[None]],
+        groups: Callable[[], Sequence[LoopGroup]],
+        health: LoopHealth,
+        clock_steps: ClockSteps,
     ) -> None:
         self._raft, self._groups, self._health = raft, groups, health
-        self._clock_steps = clock_steps
+        self._migrate, self._clock_steps = migrate, clock_steps
 
     async def run(self) -> None:
         """Runs until cancelled, or until the Raft member stops."""
@@ -49,26 +56,30 @@ class LeaderSupervisor:
 
     async def _term(self) -> None:
         _log.info("leading", term=self._raft.raft.term)
+        await self._retry("migrations", self._migrate, is_essential=True)
         async with TaskGroup() as tasks:
             for group in self._groups():
-                tasks.create_task(self._supervise(group), name=group.name)
+                running = self._retry(group.name, partial(self._run, group), is_essential=group.is_essential)
+                tasks.create_task(running, name=group.name)
 
-    async def _supervise(self, group: LoopGroup) -> None:
+    async def _retry(self, name: str, work: Callable[[], Awaitable[None]], *, is_essential: bool) -> None:
+        """Repeat `work` until it returns."""
         backoff = Backoff(_INITIAL_DELAY, _MAX_DELAY)
 
         def recovered() -> None:
             backoff.reset()
-            self._health.recovered(group.name, "")
+            self._health.recovered(name, "")
 
         while True:
             timer = asyncio.get_running_loop().call_later(_HEALTHY_AFTER, recovered)
             try:
-                await self._run(group)
-            except Exception as error:  # noqa: BLE001 - reported, and the group is restarted
-                failures = self._health.failed(group.name, "", error)
+                await work()
+                return recovered()
+            except Exception as error:  # noqa: BLE001 - reported, and the work is restarted
+                failures = self._health.failed(name, "", error)
             finally:
                 timer.cancel()
-            if group.is_essential and failures % _MAX_FAILURES == 0:
+            if is_essential and failures % _MAX_FAILURES == 0:
                 await self._step_down()
             await asyncio.sleep(backoff.next_delay())
 

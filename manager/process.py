@@ -47,6 +47,7 @@ from flota.manager.logbroker import LogBroker
 from flota.manager.loop_health import LoopHealth
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
+from flota.manager.migrations import migrate, until_migrated
 from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls, liveness_probes
 from flota.manager.nodecalls.registry import WorkerRegistry
 from flota.manager.operations import Operations
@@ -132,7 +133,7 @@ class Manager:
         # Servers and channels notice a renewed certificate by themselves, each through a separate Identity.
         self._server_identity = Identity(Path(config.identity_directory))
         self._identity = Identity(Path(config.identity_directory))
-        self._router = LeaderRouter(Identity(Path(config.identity_directory)))
+        self._router = LeaderRouter(Identity(Path(config.identity_directory)), partial(until_migrated, self.store))
         self._transport = RaftTransport(config.node_id, self._channel)
         self._membership = MembershipServicer(self._feature_level)
         self._clock, self._rng = clock, rng
@@ -277,6 +278,7 @@ class Manager:
         raft = self.raft
         assert raft is not None
         clock_steps = ClockSteps(self.store, self._clock)
+        leader = LeaderSupervisor(raft, partial(migrate, self.store), self._loops, self._loop_health, clock_steps)
         async with TaskGroup() as group:
             tasks = [
                 group.create_task(clock_steps.run()),
@@ -288,7 +290,7 @@ class Manager:
                 group.create_task(self._follow_group(raft)),
                 group.create_task(report_conflicting_logs(Path(self.config.raft_directory))),
                 group.create_task(Autolock(self.store, raft, self._here).run()),
-                group.create_task(LeaderSupervisor(raft, self._loops, self._loop_health, clock_steps).run()),
+                group.create_task(leader.run()),
             ]
             await stopping.wait()
             self._router.stop_forwarding()

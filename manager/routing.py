@@ -11,6 +11,7 @@ new connection, because a leader refuses the old certificate after a root rotati
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from weakref import WeakSet
 
@@ -36,9 +37,12 @@ _UNUSED_TIMEOUT = 60
 class LeaderRouter:
     """The router of one manager process. Calls are refused with Unavailable until `use` sets the Raft member."""
 
-    def __init__(self, identity: Identity) -> None:
-        """`identity` must be a dedicated instance, so that the router itself notices a replaced certificate."""
-        self._identity = identity
+    def __init__(self, identity: Identity, until_ready: Callable[[], Awaitable[None]] | None = None) -> None:
+        """`identity` must be a dedicated instance, so that the router itself notices a replaced certificate.
+
+        A call that this manager answers as the leader first awaits `until_ready`.
+        """
+        self._identity, self._until_ready = identity, until_ready
         self._raft: RaftNode | None = None
         self._stopping = False
         self._address = ""
@@ -80,6 +84,8 @@ class LeaderRouter:
         """
         address = await self._member().wait_for_leader()
         if not address:
+            if self._until_ready is not None:
+                await self._until_ready()
             return None
         if self._stopping:
             raise TurnedAway("this manager is stopping")

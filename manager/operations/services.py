@@ -547,7 +547,7 @@ def _admit(
     require_targets(tx, op, spec)
     check_ports_free(tx, service.id, spec)
     check_routes_free(tx, service.id, spec)
-    record_slice_meaning(tx, service, stored)
+    record_slice_meaning(tx, service)
     limit_names(op.caller_in(tx), service, stored)
     limit_images(tx, op.caller_in(tx), service, stored, goes_back=goes_back)
     if not is_admin(op.caller_in(tx)):

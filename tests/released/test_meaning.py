@@ -8,7 +8,7 @@ import pytest
 from google.protobuf.json_format import ParseDict
 
 from flota.manager.controllers.git_sync.commits import env_file_values
-from flota.manager.operations.slice_meaning import record_stored_meanings
+from flota.manager.migrations import migrate
 from flota.manager.store import LocalProposer, Store
 from flota.stacks.records import pack
 from flota.v1.following_pb2 import FollowStatus
@@ -64,7 +64,7 @@ async def next_task_behaviours(row):
     store = Store()
     LocalProposer(store)
     await store.update(lambda tx: (tx.create(service), tx.create(task)))
-    await record_stored_meanings(store)
+    await migrate(store)
     return await probe.behaviours(probe.first_task(store.services.get("s1")))
 
 

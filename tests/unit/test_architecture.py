@@ -74,7 +74,7 @@ LAYERS = {
         volumes recovery
         controllers.reboots findings controllers
         problems controllers.notifications control metrics
-        stored_times clock_steps leader_loops leadership process __main__
+        stored_times clock_steps migrations leader_loops leadership process __main__
     """.split(),  # noqa: SIM905
     "flota.overlay": """
         errors addresses kernel desired

@@ -32,6 +32,8 @@ from flota.v1.port_ranges import first_ports
 from flota.v1.types_pb2 import EndpointSpec
 
 LEVEL = 13
+# The level of the oldest release that may run beside this one. A leader migrates older data to it before anything else.
+OLDEST_LEVEL = 12
 # Nodes report the version of their release, not a level.
 _LEVEL_OF_RELEASE = {
     "0.1.": 3, "0.2.": 4, "0.3.": 5, "0.4.": 6, "0.5.": 7, "0.6.": 8, "0.7.": 9, "0.8.": 10, "0.9.": 11,

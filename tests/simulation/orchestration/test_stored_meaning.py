@@ -5,7 +5,7 @@ import copy
 
 import pytest
 
-from flota.manager.leader_loops import loop_groups
+from flota.manager.migrations import migrate
 from flota.manager.operations import git_sync
 from flota.manager.recovery.state import prepare_state
 from flota.specs.services.task_templates import example_task, expand
@@ -62,7 +62,7 @@ async def test_each_slot_keeps_its_volume_through_updates(slots_of_0_3, existing
         await store_as_earlier_releases(world, slots_of_0_3)
         for task in world.running():
             await report(world, task.node_id, existing[task.slot - 1])
-        await next(group for group in loop_groups(world.operations, None) if group.is_essential).until_allowed()
+        await migrate(world.store)
         assert world.service("shop_db").slice_ends
         world.start_leader()
         before = world.task_ids("db")
