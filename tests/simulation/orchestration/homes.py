@@ -9,11 +9,11 @@ WAIT, EMPTY = OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_EMPTY
 DRAIN = NodeAvailability.NODE_AVAILABILITY_DRAIN
 
 
-async def set_swarm(world: FaultySwarm, *, on_loss=WAIT, level=4) -> None:
+async def set_swarm(world: FaultySwarm, *, on_loss=WAIT) -> None:
     def change(tx) -> None:
         cluster = Cluster()
         cluster.CopyFrom(next(iter(tx.clusters)))
-        cluster.spec.volume_on_loss, cluster.feature_level = on_loss, level
+        cluster.spec.volume_on_loss = on_loss
         tx.update(cluster)
 
     await world.store.update(change)

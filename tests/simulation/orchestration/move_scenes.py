@@ -142,7 +142,7 @@ class Disks:
 @asynccontextmanager
 async def swarm(nodes: int = 3, seed: int = 1, faults: Faults | None = None):
     async with FaultySwarm(seed, faults or Faults()).alive(nodes) as world:
-        await set_swarm(world, level=5)
+        await set_swarm(world)
         disks = Disks(world)
         yield world, disks
         assert not disks.faults

@@ -16,7 +16,7 @@ from tests.unit.manager.problems.support import found
 
 
 @asynccontextmanager
-async def swarm(level=6):
+async def swarm():
     """Three nodes. Those in `world.with_path` have every bind source."""
 
     async def check(node, task):
@@ -28,7 +28,7 @@ async def swarm(level=6):
         async with followed(nodes=3) as world:
             world.with_path, world.check_task = set(), check
             world.check_response = CheckTaskResponse()
-            await set_swarm(world, level=level)
+            await set_swarm(world)
             yield world
 
 

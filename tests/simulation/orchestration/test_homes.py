@@ -160,16 +160,19 @@ async def test_a_rejoining_node_becomes_the_home_of_its_volumes_again(world: Fau
 
 @story(3)
 async def test_an_upgraded_swarm_starts_with_an_empty_volume_only_when_its_home_is_lost(world: FaultySwarm) -> None:
-    await set_swarm(world, on_loss=0, level=3)
-    # The update invariants require standby tasks, which feature level 3 lacks.
-    world.promises._update_rules.broken = list
+    await set_swarm(world, on_loss=0)
     first, second, _ = world.machines
     for machine in world.machines:
         await report(world, machine)
     one, two = [await world.deploy(database(world, name, on=on)) for name, on in (("one", first), ("two", second))]
     await update(world, one, lambda spec: spec.task.ClearField("placement"))
     await update(world, one)
-    await set_swarm(world, on_loss=0)
+
+    def as_stored_before_homes(tx):
+        for home in list(tx.volume_homes):
+            tx.remove(home)
+
+    await world.store.update(as_stored_before_homes)
     await update(world, two)
     await away(6, first)
     await update(world, one)

@@ -68,7 +68,7 @@ async def test_a_new_leader_decides_nothing_new_for_pending_tasks(seed, monkeypa
     settings = {name: f"update_config: {{order: {rng.choice(ORDERS)}}}, {rng.choice(LIMITS)}" for name in "ab"}
     # On a busy leader, the store changes between the moments at which two loops react to one event.
     monkeypatch.setattr(BindTracker, "batch_delay", rng.choice((0, 0.3)))
-    async with swarm(7) as world:
+    async with swarm() as world:
         world.ledger.latency = rng.choice((None, (0, 0.02)))
         world.with_path = set(rng.sample(sorted(world.agents), rng.randint(1, 3)))
         for _ in range(3):
@@ -87,7 +87,7 @@ async def test_a_new_leader_decides_nothing_new_for_pending_tasks(seed, monkeypa
 @on_virtual_time
 async def test_a_replacement_follows_a_task_that_starts_before_the_nodes_are_checked(monkeypatch):
     monkeypatch.setattr(BindTracker, "batch_delay", 1)
-    async with swarm(7) as world:
+    async with swarm() as world:
         world.with_path = set(world.agents)
         service_id = await world.create(spec_of(world, "db", "path:/data", "placement: {max_replicas_per_node: 1}"))
         await world.until(lambda: any(task.node_id for task in world.store.tasks))

@@ -48,18 +48,18 @@ async def database(world, mount=CREATED):
 
 
 @pytest.mark.parametrize(
-    ("mount", "level", "stays"),
+    ("mount", "stays"),
     [
-        (CREATED, 6, True),
-        ("/srv/db:/db", 5, True),
-        ("'/srv/{{.Task.Slot}}:/db'", 6, True),
-        ("/srv/db:/db:ro", 6, False),
-        ("/etc/localtime:/etc/localtime, /var/run/docker.sock:/d.sock", 6, False),
+        (CREATED, True),
+        ("/srv/db:/db", True),
+        ("'/srv/{{.Task.Slot}}:/db'", True),
+        ("/srv/db:/db:ro", False),
+        ("/etc/localtime:/etc/localtime, /var/run/docker.sock:/d.sock", False),
     ],
 )
 @on_virtual_time
-async def test_only_a_bind_mount_with_data_keeps_its_task_through_a_forced_update(mount, level, stays):
-    async with swarm(level) as world:
+async def test_only_a_bind_mount_with_data_keeps_its_task_through_a_forced_update(mount, stays):
+    async with swarm() as world:
         home, world.with_path = await database(world, mount), set(world.agents)
 
         def force(service):
@@ -294,12 +294,13 @@ async def test_a_deploy_warns_of_the_nodes_that_lack_a_new_bind_source():
         without, *world.with_path = sorted(world.agents)
         mount = "volumes: [/srv/db:/db]"
         pinned = f"{mount}, deploy: {{placement: {{constraints: ['node.id!={without}']}}}}"
-        said = await deploy(world, db=mount, pinned=pinned, created=f"volumes: [{CREATED}]")
+        everywhere = f"{mount}, deploy: {{mode: global}}"
+        said = await deploy(world, db=everywhere, placed=mount, pinned=pinned, created=f"volumes: [{CREATED}]")
         [warning] = [line for line in said.splitlines() if "cannot start" in line]
         assert (
             f"shop_db: its tasks cannot start on {hostname(world, without)}, where the bind source /srv/db " in warning
         )
-        assert "bind source" not in await deploy(world, db=f"{mount}, environment: [A=1]")
+        assert "bind source" not in await deploy(world, db=f"{everywhere}, environment: [A=1]")
 
 
 @on_virtual_time
@@ -319,7 +320,7 @@ async def test_only_an_admins_plan_asks_nodes_for_a_path():
 
 @on_virtual_time
 async def test_only_an_admins_new_service_gets_the_hosts_network():
-    async with swarm(7) as world:
+    async with swarm() as world:
         given = DeployInput(spec=world.servers.stack_of(file(agent="network_mode: host")))
         ben = User(name="ben", role=UserRole.USER_ROLE_OPERATOR, serial="1")
         await change_cluster(world, lambda cluster: cluster.users["ben"].CopyFrom(ben))

@@ -135,7 +135,7 @@ async def test_a_followed_stack_keeps_its_env_file_values_until_a_user_chooses(k
         revision.lists_warnings = kept == ENV_FILE_VALUES_ALL
         stored.content = pack(revision)
 
-    async with swarm(level=7) as world:
+    async with swarm() as world:
         await world.follow(file(web=""))
         assert world.servers.last_request.env_file_values == ENV_FILE_VALUES_ALL
         await rewrite(world, world.store.stack_revisions, as_earlier_release)

@@ -18,7 +18,7 @@ from flota.rpc.errors import Unavailable
 from flota.v1.objects_pb2 import Task
 from flota.v1.stack_pb2 import DeployInput
 from flota.v1.types_pb2 import NodeState
-from tests.simulation.orchestration.homes import DRAIN, set_swarm
+from tests.simulation.orchestration.homes import DRAIN
 from tests.simulation.orchestration.storage_plans import deploy, file, problems, swarm
 from tests.simulation.scenes import on_virtual_time
 
@@ -29,35 +29,48 @@ SERVICES = {
     "web": "links: ['db:database']",
     "agent": "network_mode: host, ports: ['81:81']",
 }
+# What releases before 0.5.0 stored of SERVICES.
+WITHOUT_ADDITIONS = {"db": "tmpfs: ['/run']", "web": "", "agent": "ports: ['81:81']"}
 CERTIFICATES = "/etc/letsencrypt:/certificates:ro"
 
 
+async def store_as_before_additions(world):
+    for service in list(world.store.services):
+        await world.change(service.id, lambda one: one.ClearField("takes_additions"))
+
+
 @pytest.mark.parametrize("from_git", [False, True])
-@pytest.mark.parametrize("level", [6, 7])
+@pytest.mark.parametrize("is_old", [True, False])
 @on_virtual_time
-async def test_only_services_of_this_release_get_the_settings_that_were_ignored(level, from_git):
-    async with swarm(level) as world:
-        await (world.follow(file(**SERVICES)) if from_git else deploy(world, **SERVICES))
+async def test_only_services_of_this_release_get_the_settings_that_were_ignored(is_old, from_git):
+    async with swarm() as world:
+        first = WITHOUT_ADDITIONS if is_old else SERVICES
+        await (world.follow(file(**first)) if from_git else deploy(world, **first))
+        if is_old:
+            await store_as_before_additions(world)
         tasks = {task.id for task in world.running()}
-        await set_swarm(world, level=7)
         await (world.push(file(**SERVICES, new="")) if from_git else deploy(world, **SERVICES, new=""))
         assert len(tasks) == 3
         assert tasks < {task.id for task in world.running()}
         db, agent = (world.service(name).spec.task for name in ("shop_db", "shop_agent"))
         settings = db.networks[0].aliases, db.container.mounts[0].tmpfs_options, agent.networks[0].target == "host"
-        assert settings == {6: (["db"], [], False), 7: (["postgres", "database", "db"], ["exec", "uid=7"], True)}[level]
+        assert settings == (
+            (["db"], [], False) if is_old else (["postgres", "database", "db"], ["exec", "uid=7"], True)
+        )
 
 
 @on_virtual_time
 async def test_a_service_that_does_not_get_a_setting_is_named():
-    async with swarm(6) as world:
+    async with swarm() as world:
+        await deploy(world, **WITHOUT_ADDITIONS)
+        await store_as_before_additions(world)
         assert "ignores network_mode: host" in await deploy(world, **SERVICES)
 
 
 @pytest.mark.parametrize("index", range(3))
 @on_virtual_time
 async def test_tasks_go_to_the_node_with_their_bind_source_and_take_their_volumes_users_along(index):
-    async with swarm(7) as world:
+    async with swarm() as world:
         world.with_path = {node_id := sorted(world.agents)[index]}
         for version in (1, 2):
             await deploy(
@@ -73,7 +86,7 @@ async def test_tasks_go_to_the_node_with_their_bind_source_and_take_their_volume
 @on_virtual_time
 async def test_a_task_has_no_error_while_the_nodes_are_checked_for_its_bind_source(monkeypatch):
     monkeypatch.setattr(BindTracker, "batch_delay", 10)
-    async with swarm(7) as world:
+    async with swarm() as world:
         spec = world.servers.stack_of(file(web=f"volumes: [{CERTIFICATES}]"))
         await world.submit("ApplyStack", DeployInput(spec=spec))
         await asyncio.sleep(5)
@@ -88,7 +101,7 @@ async def preview_drain(world, node_id):
 
 @on_virtual_time
 async def test_a_drain_waits_until_another_node_has_the_bind_source():
-    async with swarm(7) as world:
+    async with swarm() as world:
         first, _, last = sorted(world.agents)
         world.with_path = {first}
         await deploy(world, web=f"volumes: [{CERTIFICATES}]")
@@ -106,7 +119,7 @@ async def test_a_drain_waits_until_another_node_has_the_bind_source():
 
 @on_virtual_time
 async def test_replicas_whose_source_is_everywhere_keep_their_nodes_in_an_update():
-    async with swarm(7) as world:
+    async with swarm() as world:
         world.with_path, places = set(world.agents), []
         for version in (1, 2):
             await deploy(world, web=f"volumes: [{CERTIFICATES}], deploy: {{replicas: 2}}, environment: [V={version}]")
@@ -128,7 +141,7 @@ async def test_replicas_whose_source_is_everywhere_keep_their_nodes_in_an_update
 )
 @on_virtual_time
 async def test_what_a_deploy_says_about_bind_sources(mounts, holders, expected):
-    async with swarm(7) as world:
+    async with swarm() as world:
         world.operations.check_task, world.with_path = world.check_task, sorted(world.agents)[:holders]
         said = await deploy(world, **{f"s{index}": f"volumes: ['{mount}']" for index, mount in enumerate(mounts)})
         assert bool(said) == bool(expected)
@@ -142,7 +155,7 @@ async def test_a_deploy_names_another_engine_and_a_node_that_does_not_answer():
             raise Unavailable("no session")
         return world.check_response
 
-    async with swarm(7) as world:
+    async with swarm() as world:
         world.operations.check_task, world.check_response.has_other_engine = check, True
         said = await deploy(world, proxy="volumes: [/var/run/docker.sock:/d.sock]")
         assert "leads to Docker" in said
@@ -152,7 +165,7 @@ async def test_a_deploy_names_another_engine_and_a_node_that_does_not_answer():
 
 @on_virtual_time
 async def test_only_a_change_that_replaces_a_task_names_the_files_that_end_with_it():
-    async with swarm(7) as world:
+    async with swarm() as world:
         world.operations.check_task, world.with_path = world.check_task, set(world.agents)
         keys = "volumes: [{type: image, source: 'files:1', target: /app, image: {x-writable: true}}]"
         await deploy(world, db=keys)
@@ -174,7 +187,7 @@ async def test_only_a_change_that_replaces_a_task_names_the_files_that_end_with_
 
 @on_virtual_time
 async def test_a_repeating_service_is_listed_unless_its_file_asks_for_restarts():
-    async with swarm(7) as world:
+    async with swarm() as world:
         await deploy(world, seed="init: true", worker="restart: always")
         tx = world.store.trial()
         for task in copy.deepcopy(world.running()):
@@ -191,7 +204,7 @@ async def test_a_repeating_service_is_listed_unless_its_file_asks_for_restarts()
 @pytest.mark.parametrize("image", ["traefik:3", "nginx:1"])
 @on_virtual_time
 async def test_labels_are_no_problem_behind_a_traefik_of_another_stack(image):
-    async with swarm(7) as world:
+    async with swarm() as world:
         port = "endpoint { ports { published_port: 80 target_port: 80 } }"
         await world.add(f'replicated {{ replicas: 1 }} task {{ container {{ image: "{image}" }} }} {port}', "proxy")
         await deploy(
@@ -203,7 +216,7 @@ async def test_labels_are_no_problem_behind_a_traefik_of_another_stack(image):
 @pytest.mark.parametrize("choose", [min, max])
 @on_virtual_time
 async def test_a_task_goes_to_the_node_that_has_the_folder_of_its_volume(choose):
-    async with swarm(7) as world:
+    async with swarm() as world:
         world.operations.check_task, world.with_path = world.check_task, {choose(world.agents)}
         volumes = "a: {driver_opts: {type: none, o: bind, device: /srv/a}}"
         assert "/srv/a exists" in await deploy(world, volumes=volumes, db="volumes: ['a:/a']")
@@ -212,7 +225,7 @@ async def test_a_task_goes_to_the_node_that_has_the_folder_of_its_volume(choose)
 
 @on_virtual_time
 async def test_a_source_that_no_node_reports_may_be_on_one_that_is_down():
-    async with swarm(7) as world:
+    async with swarm() as world:
         tx = world.store.trial()
         node = copy.deepcopy(tx.nodes.get(min(world.agents)))
         node.status.state = NodeState.NODE_STATE_DOWN

@@ -157,7 +157,7 @@ class BackupWorld(world.World):
             for module in (store, identities, backup_calls):
                 stack.enter_context(patch.object(module, "datetime", VirtualDatetime))
             async with super().alive(nodes):
-                await set_swarm(self, level=5)
+                await set_swarm(self)
                 secret = Secret(id="password", spec={"data": b"x", "annotations": {"name": "password"}})
                 target = BackupTarget(id="nas", name="nas", url="/nas", password_secret="password")
                 await self.store.update(lambda tx: (tx.create(secret), tx.create(target)))

@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-from flota.v1.features import LEVEL
 from tests.simulation.orchestration.homes import machines, set_swarm
 from tests.simulation.scenes import in_scene
 from tests.simulation.volumes.record import rows_in
@@ -17,7 +16,7 @@ def with_two_volumes(mount="copies=2,on-loss=copy", nodes=2):
     @asynccontextmanager
     async def scene():
         async with World(1).alive(nodes) as world:
-            await set_swarm(world, level=LEVEL)
+            await set_swarm(world)
             await deploy(world, "db", [f"source={name},{mount}" for name in ("data", "wal")])
             await asyncio.sleep(15)
             yield world, world.machine(stored(world).node_id), world.machine(stored(world).copies[0].node_id)

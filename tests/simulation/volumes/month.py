@@ -13,7 +13,6 @@ from flota.manager.recovery.calls import RecoveryCalls
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP, parse_backup
 from flota.v1.backups_pb2 import BackUpRequest, RestoreVolumeRequest, UndoRestoreRequest
 from flota.v1.control_pb2 import CreateBackupRequest
-from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Secret
 from flota.v1.types_pb2 import RestartPolicy
 from flota.v1.volume_moves import is_unfinished
@@ -33,7 +32,7 @@ class RecoveryWorld(disasters.BackupWorld):
     @asynccontextmanager
     async def alive(self, nodes=3):
         async with super().alive(nodes):
-            await set_swarm(self, level=LEVEL)
+            await set_swarm(self)
             target = copy.deepcopy(self.store.backup_targets.by_name("nas"))
             target.swarm.CopyFrom(parse_backup(DEFAULT_SWARM_BACKUP))
             target.swarm_by_default = True

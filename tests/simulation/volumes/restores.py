@@ -27,7 +27,6 @@ from flota.manager.volumes.placement import replaced_volumes
 from flota.manager.volumes.placement.users import services_naming, writers_of_copies
 from flota.rpc.errors import Unavailable
 from flota.v1.control_pb2 import CreateBackupMessage
-from flota.v1.features import LEVEL
 from flota.v1.volumes_pb2 import PruneNodeVolumesRequest
 from flota.worker.volumes.transfer import incoming, journal
 from flota.worker.volumes.users import ServiceUsers
@@ -173,7 +172,7 @@ class SnapshotWorld(disasters.BackupWorld):
 
         with patch.object(journal, "write_durably", write_in_virtual_time):
             async with super().alive(nodes):
-                await set_swarm(self, level=LEVEL)
+                await set_swarm(self)
                 yield self
                 self.promises.check_nothing_is_destroyed()
 

@@ -18,7 +18,7 @@ def with_volume(mount, nodes=3):
     @asynccontextmanager
     async def scene():
         async with World(1).alive(nodes) as world:
-            await set_swarm(world, level=5)
+            await set_swarm(world)
             service_id = await deploy(world, "db", [f"source=data,{mount}"])
             await asyncio.sleep(8)
             yield world, service_id

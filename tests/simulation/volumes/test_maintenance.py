@@ -10,7 +10,6 @@ from flota.manager.control.one_offs import create_run_task
 from flota.manager.operations import Operations
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.control_pb2 import CreateRunTaskRequest
-from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.task_states import is_one_off, is_replica, is_terminal
 from flota.v1.types_pb2 import NodePressure, RestartPolicy, UpdateStatus
@@ -61,7 +60,7 @@ class Database:
 @asynccontextmanager
 async def damaged(mount="", *, seed=1, nodes=2, crashes_after=1.0, age=20.0, edit=lambda spec: None):
     async with World(seed).alive(nodes) as world:
-        await set_swarm(world, level=LEVEL)
+        await set_swarm(world)
         spec = world.spec("db")
         spec.ClearField("endpoint")
         spec.task.restart.delay.seconds = 1

@@ -184,7 +184,7 @@ async def test_a_repeated_retirement_does_not_mistake_a_new_volume_for_the_copy(
 def test_a_volume_goes_back_with_what_was_written_on_the_target(mount):
     async def main():
         async with World(1).alive(2) as world:
-            await set_swarm(world, level=5)
+            await set_swarm(world)
             service_id = await deploy(world, "db", [f"source=data,{mount}"])
             await asyncio.sleep(15)
             [source] = machines(world, service_id)

@@ -10,7 +10,6 @@ import asyncio
 import pytest
 
 from flota.manager.volumes.copies.plan import common_copies
-from flota.v1.features import LEVEL
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.simulation.orchestration import storms
 from tests.simulation.orchestration.clocks import LeadersClock, any_step, step_workers_clocks
@@ -31,7 +30,6 @@ SERVICES = {
 
 class Storm(storms.Storm):
     has_lost_a_disk = False
-    level = 5
 
     def act(self):
         """Faults mostly hit a machine with a writer."""
@@ -78,8 +76,6 @@ class Storm(storms.Storm):
 
 class DiskStorm(Storm):
     """Disks also fail for a while, and daemons are slow to restart."""
-
-    level = LEVEL
 
     async def stall(self, machine):
         machine.fail_disk(self.rng.choice(["read-only", "EIO", "system disk"]))
@@ -130,7 +126,7 @@ def is_well(world, service_ids):
 
 async def storm(seed, kind=Storm, seconds=120):
     async with World(seed).alive(4) as world:
-        await set_swarm(world, level=kind.level)
+        await set_swarm(world)
         world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.03
         faults = kind(world)
         faults.services = [await deploy(world, name, mounts) for name, mounts in SERVICES.items()]

@@ -82,15 +82,9 @@ class BackupSwarm(ControlPlane):
         listed = await found(self.store, self.clock.now())
         return [one.code for one in listed if one.topic == "backup" and one.kind != "swarm"]
 
-    async def upgrade(self, hostname: str) -> None:
-        node = copy.deepcopy(self.node(hostname))
-        node.description.engine.version = "0.4.0"
-        await self.put(node)
-
     async def holder(self, hostname: str, *volumes: str) -> None:
         await self.add_node(hostname)
         node = copy.deepcopy(self.node(hostname))
-        node.description.engine.version = "0.3.0"
         for name in volumes:
             node.description.volumes.add(name=name)
         await self.put(node)

@@ -120,9 +120,6 @@ async def test_an_undo_puts_back_the_whole_set_or_nothing(swarm):
 
     kept = ["data.replaced-1", "wal.replaced-1"]
     await swarm.holder("w1", "data", "wal", *kept, "data.replaced-2", "moved.replaced-3")
-    with pytest.raises(FailedPrecondition, match="too old"):
-        await undo(kept[0])
-    await swarm.upgrade("w1")
     await swarm.create("data.replaced-2")
     for name, error, text in (
         ("data", InvalidArgument, "replaced-TIME"),
@@ -145,7 +142,6 @@ async def test_an_undo_puts_back_the_whole_set_or_nothing(swarm):
 @in_virtual_time
 async def test_a_restore_in_place_returns_once_it_can_be_undone(swarm):
     await swarm.holder("w1", "data")
-    await swarm.upgrade("w1")
     async with Restores(swarm).leading():
         restoring = asyncio.create_task(swarm.calls.RestoreVolume(IN_PLACE, None))
         await asyncio.sleep(3)

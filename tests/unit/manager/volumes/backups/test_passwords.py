@@ -23,7 +23,7 @@ OLD, NEW = b"x", b"y"
 
 
 class Storage:
-    """One repository. The response of the step `lost` never arrives."""
+    """One repository, which all nodes share. The response of the step `lost` never arrives."""
 
     def __init__(self, keys, lost=None):
         self.keys = set(keys)
@@ -43,7 +43,14 @@ class Storage:
 def play(monkeypatch, storage, story, has_backup=True):
     monkeypatch.setattr("flota.manager.volumes.backups.passwords.change_keys", storage.change_keys)
 
+    async def ask(node_id, method, request, kind):
+        assert method.endswith("ChangeKeys")
+        if node_id == "down":
+            raise Unavailable("the node is down")
+        return await storage.change_keys(request)
+
     async def prepared(swarm):
+        swarm.ask = ask
         await swarm.put(Secret(id="new", spec={"annotations": {"name": "new"}, "data": NEW}))
         if has_backup:
             await swarm.put(BackupStatus(id="s", target="nas", volume="data", last={"id": "1"}, repository_id="id"))
@@ -115,7 +122,6 @@ def test_the_password_stays_if_the_storage_is_unmounted_before_it_has_the_new_ke
 @pytest.mark.parametrize(("target", "outcome"), [("nas", refused_update), ("usb", update)])
 def test_a_node_that_is_down_blocks_the_change_only_if_it_has_backups_of_the_target(monkeypatch, target, outcome):
     async def story(swarm):
-        swarm.answers = False
         await swarm.put(node("down", state=DOWN))
         await swarm.put(BackupStatus(id="logs", target=target, volume="logs", last={"id": "2"}, node_id="down"))
         await outcome(swarm)

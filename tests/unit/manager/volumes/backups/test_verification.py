@@ -72,9 +72,6 @@ async def test_a_result_belongs_to_its_backup_and_reaches_the_retention(swarm):
     nodes.last.outcome.error = "no rows"
     with pytest.raises(FailedPrecondition, match="no rows"):
         await swarm.calls.VerifyBackup(request, None)
-    # A worker of 0.3.0 cannot protect a backup.
-    assert await retention() == (0, ["newest"])
-    await swarm.upgrade("w1")
     assert await retention() == (1, ["newest"])
     nodes.last.outcome.error, request.command = "", "true"
     assert "still count as failed" in (await swarm.calls.VerifyBackup(request, None)).test.warning
