@@ -289,7 +289,6 @@ async def test_a_failed_restore_test_is_a_problem_until_one_passes(swarm: Backup
 async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_free_space(swarm: BackupSwarm) -> None:
     nodes = Restores(swarm)
     await swarm.holder("w1", "data")
-    await swarm.holder("w2")
     await swarm.create(plan="to=nas,verify=@hourly")
     await swarm.back_up()
     async with nodes.leading():
@@ -299,8 +298,8 @@ async def test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_f
     nodes.full = {"w1"}
     async with nodes.leading():
         await asyncio.sleep(700)
-    assert [hostname for hostname, _ in nodes.tests] == ["w1", "w2"]
-    assert swarm.status.restore_test.node == "w2"
+    assert [hostname for hostname, _ in nodes.tests] == ["w1", "m1"]
+    assert swarm.status.restore_test.node == "m1"
 
 
 @in_virtual_time
