@@ -48,9 +48,7 @@ def first_identity(asked: CaConfig | None = None) -> tuple[IssuedIdentity, bytes
         root_pem, root_key = create_root()
     request_pem, key_pem = create_request()
     node_id, cluster_id = new_id(), new_id()
-    chain = Signer(root_pem, root_key).sign(
-        request_pem, node_id, NodeRole.NODE_ROLE_MANAGER, cluster_id, outlasts_clock=True
-    )
+    chain = Signer(root_pem, root_key).sign(request_pem, node_id, NodeRole.NODE_ROLE_MANAGER, cluster_id)
     identity = IssuedIdentity(node_id, cluster_id, NodeRole.NODE_ROLE_MANAGER, chain, key_pem, root_pem)
     return identity, root_key
 
@@ -187,7 +185,7 @@ def restored_identity(cluster: Cluster) -> IssuedIdentity:
     root_pem = cluster.root_ca.certificate
     request_pem, key_pem = create_request()
     node_id, role = new_id(), NodeRole.NODE_ROLE_MANAGER
-    chain = Signer.of(cluster.root_ca).sign(request_pem, node_id, role, cluster.id, outlasts_clock=True)
+    chain = Signer.of(cluster.root_ca).sign(request_pem, node_id, role, cluster.id)
     return IssuedIdentity(node_id, cluster.id, role, chain, key_pem, root_pem, cluster.data_path_port)
 
 

@@ -1,6 +1,6 @@
 """Turns a plan into an ordered list of changes, each with its progress message. Pure.
 
-The leader executes them (manager/controllers/stacks/); below feature level 4 the client does (client/compat/deploy.py).
+The leader executes them (manager/controllers/stacks/). For a large stack, the client does.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A stack's revisions and deploy lock, and the configs in which clients store them below feature level 4. Pure.
+"""A stack's revisions and deploy lock, and the configs in which a client stores them for a large stack. Pure.
 
 These configs have the stack's label and the label of flota.v1.stack_records.
 """
@@ -82,7 +82,7 @@ def used_versions(revision: StackRevision, kind: str) -> set[str]:
 
 
 def as_config(stored: StoredRevision) -> Config:
-    """The config in which older releases keep a revision."""
+    """The config in which a client keeps the revision of a large stack."""
     config = Config(id=stored.id, meta=stored.meta)
     config.spec.data = stored.content
     config.spec.annotations.name = record_name(stored.stack, f"revision.{stored.number}")

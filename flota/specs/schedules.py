@@ -72,10 +72,12 @@ def is_swarm_cronjob(spec: ServiceSpec) -> bool:
 
 def schedule_warnings(service: Service) -> list[str]:
     name = service.spec.annotations.name
-    if is_enabled_by_labels(service.spec) and not service.HasField("schedule_status"):
-        why = "not all managers run flota 0.2.0 or later"
-        if not asks_for_runs(service.spec):
-            why = "it is restarted whenever it ends; for a job, set the restart condition none or on-failure"
+    if (
+        is_enabled_by_labels(service.spec)
+        and not service.HasField("schedule_status")
+        and not asks_for_runs(service.spec)
+    ):
+        why = "it is restarted whenever it ends; for a job, set the restart condition none or on-failure"
         return [f"flota does not follow the swarm-cronjob labels of {name}: {why}"]
     if service.HasField("schedule_status") and schedule_of(service) is None:
         return [f"{name} has no schedule now; to start it: flota service run {name}"]

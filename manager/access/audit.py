@@ -30,7 +30,7 @@ from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import RECORDED_HERE
 from flota.rpc.contract import Method
 from flota.rpc.errors import FlotaError, InvalidArgument, ResourceExhausted
-from flota.v1 import audit_pb2_grpc, features
+from flota.v1 import audit_pb2_grpc
 from flota.v1.audit_pb2 import (
     AuditChange,
     AuditPage,
@@ -165,8 +165,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
         return self._attempts[key] <= per_minute
 
     def write_with(self, tx: Transaction, caller: Caller, actions: Sequence[Action]) -> bool:
-        """Add a record to `tx` for each action that changes something. Return False if records cannot be added."""
-        if not actions or not features.supports(tx.cluster, features.AUDIT_LOG):
+        """Add a record to `tx` for each action that changes something. Return False if there is no action."""
+        if not actions:
             return False
         records = []
         for action, end in zip(actions, [*(one.start for one in actions[1:]), None], strict=True):
@@ -299,9 +299,8 @@ def _only_updates(action: Action, writes: Sequence[Write]) -> bool:
 
 def write_own(tx: Transaction, id: str, action: Action, at: float) -> None:
     """Add a record to `tx` for a change that the leader initiates itself."""
-    if features.supports(tx.cluster, features.AUDIT_LOG):
-        record = AuditRecord(at=timestamp(at), who="leader", call=action.call, subject=_short(action.subject))
-        tx.create(AuditPage(id=id, records=[record]))
+    record = AuditRecord(at=timestamp(at), who="leader", call=action.call, subject=_short(action.subject))
+    tx.create(AuditPage(id=id, records=[record]))
 
 
 def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:

@@ -21,7 +21,7 @@ from flota.rpc.contract import methods
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.rpc.handler_runner import Audit
 from flota.specs.dashboard import CHALLENGE, USER_NAME, challenge_of, host_of, invitation_url, rights_of
-from flota.v1 import features, sessions_pb2_grpc
+from flota.v1 import sessions_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.sessions_pb2 import (
@@ -139,7 +139,6 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         code = secrets.token_urlsafe(32)
 
         def create(tx: Transaction) -> None:
-            tx.check_feature(features.SIGN_ON_CERTIFICATES)
             cluster = _with_route(tx)
             session = self._find(cluster, request.token)
             if session.is_link or not cluster.users[session.user].subject:
@@ -258,8 +257,7 @@ def _follow_groups(cluster: Cluster, user: User) -> None:
     if (role, stacks) != (user.role, list(user.stacks)):
         end_sessions(cluster, [user.name])
     user.role, user.stacks[:] = role or UserRole.USER_ROLE_VIEWER, stacks
-    # Set this flag only if the cluster supports it, because a leader of an older release would never clear it.
-    user.locked_out = not role and features.supports(cluster, features.SIGN_ON_CERTIFICATES)
+    user.locked_out = not role
 
 
 def _session_of(user: User, end: Timestamp, is_link: bool) -> BrowserSession:
@@ -293,7 +291,6 @@ def _digest(token: str) -> str:
 
 
 def _with_route(tx: Transaction) -> Cluster:
-    tx.check_feature(features.DASHBOARD_ACCESS, "a session of the dashboard")
     cluster = _copy(tx)
     if not host_of(cluster):
         raise FailedPrecondition("the dashboard has no route: an admin gives it one (flota dashboard --route HOST)")

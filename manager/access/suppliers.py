@@ -14,7 +14,6 @@ from flota.manager.store.references import INDEX, SECRET_NAME
 from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import Caller
 from flota.specs.versions import File, full_name, name_of
-from flota.v1 import features
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Secret
@@ -63,8 +62,6 @@ def noting_variables(tx: Transaction, caller: Caller, *forms: File) -> Iterator[
     stacks = {stack.id: stack for name in names for stack in tx.followed_stacks.by(INDEX, (SECRET_NAME, name))}
     before = {id: secret_in_effect(tx, stack.spec.variables_secret) for id, stack in stacks.items()}
     yield
-    if not features.supports(tx.cluster, features.REPLACED_VARIABLES):
-        return
     for id, stack in stacks.items():
         old = before[id] or Secret()
         new = secret_in_effect(tx, stack.spec.variables_secret) or Secret()

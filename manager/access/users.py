@@ -24,7 +24,7 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.rpc.handler_runner import Audit
 from flota.specs.dashboard import USER_NAME
 from flota.specs.ownership import HOOK_USER
-from flota.v1 import features, users_pb2_grpc
+from flota.v1 import users_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster, Task
 from flota.v1.task_states import is_terminal, task_name
@@ -93,9 +93,7 @@ class Users(users_pb2_grpc.UsersServicer):
                     f"user {request.name} exists: remove it first, or give it another certificate by an invitation"
                 )
             user = _add(cluster, request.name, request.role, request.stacks, now)
-            if life is not None:
-                tx.check_feature(features.USER_CERTIFICATES, "a certificate with a life of its own")
-                user.fixed_end = True
+            user.fixed_end = life is not None
             chain = user_certificates.issue(cluster, user, request.csr, now, life)
             tx.update(cluster)
             return CreateUserResponse(user=user, certificate=chain, root=roots_of(cluster), managers=self._managers())
@@ -107,7 +105,6 @@ class Users(users_pb2_grpc.UsersServicer):
         life = _certificate_life(request)
 
         def certify(tx: Transaction) -> CreateUserResponse:
-            tx.check_feature(features.USER_CERTIFICATES)
             cluster = _copy(tx)
             if (user := cluster.users.get(request.name)) is None:
                 raise NotFound.of("user", request.name)
@@ -123,7 +120,6 @@ class Users(users_pb2_grpc.UsersServicer):
         life = request.life.seconds if request.HasField("life") else invitations.DEFAULT_LIFE
 
         def invite(tx: Transaction) -> InviteUserResponse:
-            tx.check_feature(features.INVITATIONS)
             cluster, now = _copy(tx), self._clock.now()
             user = cluster.users.get(request.name)
             if user is None:
@@ -205,7 +201,7 @@ class Users(users_pb2_grpc.UsersServicer):
                 answer.former_root = not user_certificates.is_of_newest_root(cluster, certificate)
                 is_due = user_certificates.is_due(cluster, user, certificate, self._clock.now())
                 is_renewable = not (user.fixed_end or user.subject)
-                answer.renew = is_due and is_renewable and features.supports(cluster, features.USER_CERTIFICATES)
+                answer.renew = is_due and is_renewable
         return answer
 
     async def RenewCertificate(self, request: RenewCertificateRequest, context: Any) -> RenewCertificateResponse:
@@ -215,7 +211,6 @@ class Users(users_pb2_grpc.UsersServicer):
             raise FailedPrecondition("only a user's certificate is renewed this way")
 
         def renew(tx: Transaction) -> RenewCertificateResponse:
-            tx.check_feature(features.USER_CERTIFICATES, "renewing a user's certificate")
             current_rights(tx, caller)
             cluster = _copy(tx)
             if cluster.users[caller.user].fixed_end:

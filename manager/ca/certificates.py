@@ -133,7 +133,7 @@ class Signer:
         end = now + max(life, MINIMUM_NODE_LIFE)
         subject = (cluster_id, USER_OU, name, *([user_serial] if user_serial else []))
         names, purposes = [x509.DNSName(USER_OU)], [ExtendedKeyUsageOID.CLIENT_AUTH]
-        certificate = self._certificate(request_pem, subject, names, purposes, now - BACKDATE, end, outlasts_clock=True)
+        certificate = self._certificate(request_pem, subject, names, purposes, now - BACKDATE, end)
         return self._with_chain(certificate), f"{certificate.serial_number:x}", end
 
     def sign_server(
@@ -167,27 +167,23 @@ class Signer:
         former: bytes = b"",
         begin: datetime.datetime | None = None,
         now: datetime.datetime | None = None,
-        outlasts_clock: bool = False,
     ) -> bytes:
         """Issue a node certificate. Return the PEM chain. Raises InvalidArgument for a bad CSR.
 
         `begin` is the start of validity, by default an hour ago. `former` is the node's current certificate. The new
         certificate starts later than `former`, even if the issuer of `former` had a fast clock, because a manager
         infers from a newer certificate that its store is behind (manager/access/trust.py).
-
-        With `outlasts_clock`, notBefore is EARLIEST, and the real start is stored in an extension
-        (`x509_facts.lifetime`). Release 0.2.0 does not read that extension.
         """
         unit = MANAGER_OU if role == NodeRole.NODE_ROLE_MANAGER else WORKER_OU
         now = now or datetime.datetime.now(datetime.UTC)
         begin = begin or now - BACKDATE
-        if former and ((before := validity(former)[0]) <= now or outlasts_clock):
-            begin = max(begin, before + datetime.timedelta(seconds=1))
+        if former:
+            begin = max(begin, validity(former)[0] + datetime.timedelta(seconds=1))
         names = [x509.DNSName(node_id), x509.DNSName(unit)]
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         end = max(now, begin) + max(life, MINIMUM_NODE_LIFE)
         subject = (cluster_id, unit, node_id)
-        return self._with_chain(self._certificate(request_pem, subject, names, purposes, begin, end, outlasts_clock))
+        return self._with_chain(self._certificate(request_pem, subject, names, purposes, begin, end))
 
     def _certificate(
         self,
@@ -197,26 +193,26 @@ class Signer:
         purposes: Sequence[x509.ObjectIdentifier],
         begin: datetime.datetime,
         end: datetime.datetime,
-        outlasts_clock: bool = False,
     ) -> x509.Certificate:
         """Build a certificate for a CSR's key. `subject` is O, OU, CN and an optional serialNumber.
+
+        notBefore is EARLIEST, so that the certificate stays valid when a clock is set back. An extension has `begin`
+        (`x509_facts.lifetime`).
 
         Raises InvalidArgument.
         """
         kinds = NameOID.ORGANIZATION_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME, NameOID.SERIAL_NUMBER
-        builder = x509.CertificateBuilder()
-        if outlasts_clock:
-            period = x509.PrivateKeyUsagePeriod(begin.replace(microsecond=0), None)
-            builder, begin = builder.add_extension(period, critical=False), min(begin, EARLIEST)
+        period = x509.PrivateKeyUsagePeriod(begin.replace(microsecond=0), None)
+        name = x509.Name([x509.NameAttribute(kind, text) for kind, text in zip(kinds, subject, strict=False)])
         return (
-            builder.subject_name(
-                x509.Name([x509.NameAttribute(kind, text) for kind, text in zip(kinds, subject, strict=False)])
-            )
+            x509.CertificateBuilder()
+            .subject_name(name)
             .issuer_name(self._root.subject)
             .public_key(_asked_key(request_pem))
             .serial_number(x509.random_serial_number())
-            .not_valid_before(begin)
+            .not_valid_before(min(begin, EARLIEST))
             .not_valid_after(end)
+            .add_extension(period, critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)

@@ -58,7 +58,7 @@ class IssuedIdentity:
     data_path_port: int = 0
     # Warnings for the user who joins the node.
     warnings: tuple[str, ...] = ()
-    # The Raft ids that the issuer's group has removed. None from an issuer before 0.6.0.
+    # The Raft ids that the issuer's group has removed.
     removed_members: tuple[int, ...] | None = None
     # The seconds of a round trip to the manager through which the node joins; 0 on a LAN.
     round_trip: float = 0.0

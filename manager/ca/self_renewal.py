@@ -37,7 +37,7 @@ def sign_for_itself(
     begin = min(lifetime(identity.certificate)[0], now - BACKDATE)
     life = max(certificate_life(cluster), identity.certificate.not_valid_after_utc - now)
     chain = Signer.of(cluster.root_ca).sign(
-        request, identity.node_id, identity.role, cluster.id, life, begin=begin, now=now, outlasts_clock=True
+        request, identity.node_id, identity.role, cluster.id, life, begin=begin, now=now
     )
     return IssuedIdentity(identity.node_id, cluster.id, identity.role, chain, key, identity.root_pem)
 

@@ -13,7 +13,7 @@ from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.networks.subnets import warnings_for_node
-from flota.v1 import ca_pb2_grpc, features
+from flota.v1 import ca_pb2_grpc
 from flota.v1.address_ranges import MAX_RANGES, parsed
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import (
@@ -123,10 +123,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
     @staticmethod
     def _sign(cluster: Cluster, node: Node, request: IssueNodeCertificateRequest) -> None:
         life, former = certificate_life(cluster), node.certificate.certificate_chain
-        outlasts_clock = request.reads_usage_period and features.supports(cluster, features.USAGE_PERIODS)
-        chain = Signer.of(cluster.root_ca).sign(
-            request.csr, node.id, node.role, cluster.id, life, former, outlasts_clock=outlasts_clock
-        )
+        chain = Signer.of(cluster.root_ca).sign(request.csr, node.id, node.role, cluster.id, life, former)
         node.certificate.CopyFrom(
             Certificate(role=node.role, csr=request.csr, state=Certificate.STATE_ISSUED, certificate_chain=chain)
         )

@@ -83,7 +83,7 @@ class ClusterCalls(ControlBase):
                 known = stored.spec.floating_addresses
                 _check_floating_addresses(tx, (one for one in request.spec.floating_addresses if one not in known))
                 changed.spec.CopyFrom(default_spec(request.spec))
-                # Older clients omit these fields.
+                # A spec that omits these fields must not turn a protection off.
                 changed.spec.volume_on_loss = request.spec.volume_on_loss or stored.spec.volume_on_loss
                 changed.spec.node_tunnels = request.spec.node_tunnels or stored.spec.node_tunnels
                 admit_dashboard(tx, changed, stored)

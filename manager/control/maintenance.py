@@ -11,7 +11,7 @@ from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.model.tasks import is_active
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.placement import homes, maintenance
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.limits import MAX_TASKS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, is_down, was_assigned
@@ -22,7 +22,6 @@ from flota.specs.services.service_tasks import is_idle, is_job, task_order
 from flota.specs.services.task_names import splits_of
 from flota.specs.services.task_templates import example_task, expand, slice_ends_in
 from flota.specs.volumes.writers import is_only_writer, is_slot_storage, is_written_storage, written_alone
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
 from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import Mount
@@ -44,9 +43,8 @@ def find_service(tables: ReadTables, reference: str) -> tuple[Service, str]:
 def tie_to_slot(tx: Transaction, service: Service, task: Task, slot: str, now: float) -> None:
     """Turn a new run task into the slot's maintenance task.
 
-    Raises InvalidArgument, NotFound, FailedPrecondition, Unsupported.
+    Raises InvalidArgument, NotFound, FailedPrecondition.
     """
-    tx.check_feature(features.MAINTENANCE_TASKS)
     name = service.spec.annotations.name
     if is_job(service):
         raise InvalidArgument(f"service {name} is a job, whose slots do not last: leave out .{slot}")
@@ -133,8 +131,6 @@ def _check_node(tables: ReadTables, run: Task, node: Node) -> None:
     name, storage = node_name(node), maintenance.storage_name(run, tables)
     if is_down(node):
         raise FailedPrecondition(f"node {name}, which has {storage}, is down")
-    if not features.supports(node, features.MAINTENANCE_TASKS):
-        raise Unsupported(features.node_refusal(node, features.MAINTENANCE_TASKS))
     for home in homes.homes_of(run, tables):
         # A move that is still copying waits for the task. A later phase would take the wait for a failed start.
         if home.restore.active or home.move.phase in (VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED):

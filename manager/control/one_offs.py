@@ -25,13 +25,13 @@ from flota.manager.orchestrator.model.tasks import is_node_ready, make_command, 
 from flota.manager.orchestrator.modes import one_offs
 from flota.manager.store import Transaction, tasks_of
 from flota.manager.volumes.placement.homes import follows_volumes, has_run, local_volumes, mounting
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from flota.specs.constraints import constraints_hold
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import is_global, lasting_volumes, written_alone
-from flota.v1 import features, log_drivers
+from flota.v1 import log_drivers
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse, ProcessOptions
 from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Service, Task
@@ -48,7 +48,7 @@ class OneOffs(ControlBase):
     """The calls that create one-off tasks."""
 
     async def CreateRunTask(self, request: CreateRunTaskRequest, context: Any) -> CreateTaskResponse:
-        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, ResourceExhausted, Unsupported."""
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, ResourceExhausted."""
         id = self._id_for(request)
         task = await self._operate(lambda tx, op: tx.tasks.get(id) or create_run_task(tx, op, request, id))
         return CreateTaskResponse(task=shown_task(task))
@@ -76,7 +76,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
         raise FailedPrecondition(f"service {name} waits for {service.recovery_hold.reason}")
     task = _new_task(tx, op, service, RUN_SLOTS, id, request.command, keeps_volumes=request.volumes)
     task.spec.container.tty, task.spec.container.open_stdin = request.tty, request.stdin
-    _apply(tx, request.process, task.spec.container)
+    _apply(request.process, task.spec.container)
     if not request.detach:
         _expect_client(task)
     check_entry(tx, caller, task, "run")
@@ -85,9 +85,6 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     elif request.volumes:
         task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
         _place_with_data(tx, service, task)
-    nodes = [node for node in tx.nodes if is_node_ready(node) and constraints_hold(task, node)]
-    if nodes and not any(features.supports(node, features.ONE_OFF_TASKS) for node in nodes):
-        raise Unsupported(features.node_refusal(nodes[0], features.ONE_OFF_TASKS))
     tx.require(service)
     tx.create(task)
     return task
@@ -103,9 +100,6 @@ def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRe
         raise FailedPrecondition(f"task {task_name(target)} cannot be debugged: name a task of a service")
     if node is None or not is_node_ready(node):
         raise FailedPrecondition(f"the node of task {task_name(target)} does not answer")
-    feature = features.PROCESS_OPTIONS if request.process.user else features.ONE_OFF_TASKS
-    if not features.supports(node, feature):
-        raise Unsupported(features.node_refusal(node, feature))
     check_image(request.image)
     tools = Service(id=service.id, spec=_debug_spec(service, target, request), spec_version=target.spec_version)
     check_registry_allowed(tx, tools.spec)
@@ -114,7 +108,7 @@ def create_debug_task(tx: Transaction, op: Operation, request: CreateDebugTaskRe
         check_images(tx, caller, tools.spec, None)
     limit_images(tx, caller, tools, None, goes_back=False)
     task = _new_task(tx, op, tools, DEBUG_SLOTS, id, request.command)
-    _apply(tx, request.process, task.spec.container)
+    _apply(request.process, task.spec.container)
     _expect_client(task)
     # A debug task needs neither addresses nor resources, so it skips the allocator and the scheduler.
     task.one_off.target_id, task.node_id = target.id, target.node_id
@@ -161,8 +155,6 @@ def _new_task(
     keeps_volumes: bool = False,
 ) -> Task:
     """A task in the first free slot above `slots`."""
-    if not features.supports(tx.cluster, features.ONE_OFF_TASKS):
-        raise Unsupported(features.refusal(tx.cluster, features.ONE_OFF_TASKS))
     if any("\0" in word for word in command):
         raise InvalidArgument("invalid command: it must not contain a NUL character")
     op.serialize()
@@ -181,11 +173,10 @@ def _new_task(
     return task
 
 
-def _apply(tx: Transaction, process: ProcessOptions, container: ContainerSpec) -> None:
+def _apply(process: ProcessOptions, container: ContainerSpec) -> None:
     """Write the user's options into a new task's container. Raises InvalidArgument."""
     if not process.ListFields():
         return
-    tx.check_feature(features.PROCESS_OPTIONS)
     given = ContainerSpec(image=container.image, user=process.user, dir=process.dir, command=process.entrypoint)
     for name, equals, value in (one.partition("=") for one in process.env):
         # The node expands templates in a task's environment. Escape them, so that the user's values stay literal, as in
@@ -228,7 +219,7 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
     Raises FailedPrecondition if another writer may exist.
     """
     name, tasks = service.spec.annotations.name, tx.tasks.by("service", service.id)
-    has_slots = features.supports(tx.cluster, features.MAINTENANCE_TASKS) and not is_job(service)
+    has_slots = not is_job(service)
     slot_command = f"`flota run --volumes {name}.{'NODE' if is_global(service.spec) else 'SLOT'} COMMAND`"
     for mount in lasting_volumes(task.spec.container.mounts):
         if ".Task.Slot" in mount.source:

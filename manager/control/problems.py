@@ -14,11 +14,10 @@ from flota.manager.problems.history import is_expired
 from flota.manager.problems.loop import Problems
 from flota.manager.problems.model import Facts
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.rpc.errors import InvalidArgument, NotFound
 from flota.rpc.staleness import AS_ASKED, why_stale
 from flota.specs.errors import did_you_mean
 from flota.specs.problems import is_advice, may_see, no_leader
-from flota.v1 import features
 from flota.v1.control_pb2 import GetSlowDisksRequest, GetSlowDisksResponse, ListProblemsRequest, ListProblemsResponse
 from flota.v1.problems_pb2 import (
     AcknowledgeProblemsRequest,
@@ -54,14 +53,12 @@ class ProblemCalls(ControlBase):
         return answer
 
     async def ListPastProblems(self, request: ListPastProblemsRequest, context: Any) -> ListPastProblemsResponse:
-        """List the history of problems. Raises InvalidArgument, FailedPrecondition."""
+        """List the history of problems. Raises InvalidArgument."""
         since = seconds(request.since)
         until = seconds(request.until) if request.HasField("until") else math.inf
         if until < since:
             raise InvalidArgument("since is later than until")
         store = await self._fresh()
-        if not features.supports(store.cluster, features.PROBLEM_HISTORY):
-            raise FailedPrecondition(features.refusal(store.cluster, features.PROBLEM_HISTORY))
         caller = current_caller()
         now = self._clock.now()
         found = []

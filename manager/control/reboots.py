@@ -13,7 +13,6 @@ from flota.specs.findings import to_message
 from flota.specs.node_names import node_name
 from flota.specs.reboots import DEFAULT_TIMEOUT, is_expected_back, is_pending
 from flota.specs.recovery import is_isolated
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import (
     CancelRebootsRequest,
@@ -84,8 +83,6 @@ class RebootCalls(ControlBase):
 
     def _why_stopped(self, tx: Transaction, node_ids: set[str]) -> str:
         """Return why the queue currently refuses these nodes, or an empty string if it accepts them."""
-        if not features.supports(tx.cluster, features.REBOOTS):
-            return features.refusal(tx.cluster, features.REBOOTS)
         if tx.cluster is not None and is_isolated(tx.cluster):
             return "no node is rebooted during a recovery or a drill"
         for failed in tx.nodes.by("reboot", NodeReboot.PHASE_FAILED):

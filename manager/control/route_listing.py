@@ -13,9 +13,7 @@ from flota.manager.operations import Operation
 from flota.manager.operations.routes import catalog_of
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service
-from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
 from flota.specs.syntax.traefik import traefik_labels
 from flota.v1.control_pb2 import (
@@ -34,13 +32,10 @@ class Routes(ControlBase):
         """List the routes of every service that has routes or Traefik labels, even if the labels produce no route."""
         store = await self._fresh()
         catalog, answer = catalog_of(store), ListRoutesResponse()
-        constraints = store.cluster.spec.front_door_constraints if store.cluster is not None else ()
-        proxy_nodes = [node for node in store.nodes if node_fits(constraints, node)]
         services = (*store.services, as_service(store.cluster))
         for service in [one for one in services if one.spec.routes or traefik_labels(one.spec)]:
             routes = resolve(service, catalog)
             warnings = route_warnings(service, routes, catalog) + label_warnings(service, routes, catalog)
-            warnings += outdated_nodes(proxy_nodes, service.spec)
             name = service.spec.annotations.name
             answer.services.add(service_id=service.id, service_name=name, routes=map(_shown, routes), warnings=warnings)
             # Yield, because this event loop also sends heartbeats.

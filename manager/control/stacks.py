@@ -27,7 +27,6 @@ from flota.rpc.errors import (
 )
 from flota.specs.findings import by_severity, to_message
 from flota.stacks.changes import deploy_changes
-from flota.v1 import features
 from flota.v1 import stack_pb2 as api
 from flota.v1.ids import new_id
 
@@ -77,19 +76,16 @@ class Stacks(ControlBase):
         waiting.renew(name, ticket, request.waited.ToNanoseconds() / 1e9)
         await self._store.catch_up()
         waiter = api.DeployQueue.Waiter(ticket=ticket, started_by=started_by(caller, request.client))
-        has_queues = features.supports(self._store.cluster, features.DEPLOY_QUEUES)
-        joins = request.action == request.ACTION_JOIN and has_queues
         if request.action == request.ACTION_LEAVE:
             await self._commit(lambda tx: queues.remove(tx, name, [ticket]))
-        elif joins and not waiting.has_placed(name, waiter):
+        elif request.action == request.ACTION_JOIN and not waiting.has_placed(name, waiter):
             try:
                 await self._commit(lambda tx: waiting.place(tx, name, waiter, new_id(self._rng)))
             except (AlreadyExists, OutOfSequence):
                 # Other clients are joining. The next poll tries again, and has the same claim to its place.
                 return api.QueueForStackResponse()
         waits_for = self._waits_for(name, ticket)
-        gives_turns = not has_queues or waiting.has_settled()
-        return api.QueueForStackResponse(has_turn=gives_turns and not waits_for, waits_for=waits_for)
+        return api.QueueForStackResponse(has_turn=waiting.has_settled() and not waits_for, waits_for=waits_for)
 
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
         """The lock, release and history of a stack; all are empty for an unknown name. Raises PermissionDenied."""

@@ -22,7 +22,6 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.rollout import canaries
 from flota.specs.services.replicas import replicas_of
-from flota.v1 import features
 from flota.v1.load_pb2 import ReportLoadRequest, ReportLoadResponse
 from flota.v1.load_pb2_grpc import LoadServicer
 from flota.v1.objects_pb2 import Node, Service
@@ -200,6 +199,4 @@ def _matters_now(service: Service, counts: Gate, now: float) -> bool:
 
 def _may_hide_requests(node: Node) -> bool:
     """Whether the node's reverse proxy may be serving requests that are not reported to the leader."""
-    if node.status.state == NodeState.NODE_STATE_READY:
-        return not features.supports(node, features.LOAD_REPORTS)
-    return node.status.state != NodeState.NODE_STATE_DOWN
+    return node.status.state not in (NodeState.NODE_STATE_READY, NodeState.NODE_STATE_DOWN)

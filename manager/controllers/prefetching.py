@@ -25,7 +25,6 @@ from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
 from flota.specs.services.task_images import images_of, images_on
-from flota.v1.features import SLOW_DOWNLOADS, supports
 from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse
 from flota.v1.objects_pb2 import Node, Service, Task
 
@@ -158,8 +157,6 @@ class Prefetcher(KeyedController[_Key]):
         question = PrefetchImagesRequest(service_id=key.service_id, asks_for_progress=True)
         while (service := self._store.services.get(key.service_id)) is not None:
             await asyncio.sleep(max(UpdatePlan.of(service).deadline / _POLLS_PER_DEADLINE, _PAUSE))
-            if not all(supports(cluster, SLOW_DOWNLOADS) for cluster in self._store.clusters):
-                continue
             with suppress(FlotaError):
                 received = (await prefetch_images(self._nodes, key.node_id, question)).received_bytes
                 if received not in (0, fetches.received_bytes.get(key.node_id)):

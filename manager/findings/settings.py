@@ -20,9 +20,7 @@ from flota.specs.schedules import schedule_warnings
 from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
-from flota.specs.syntax.wait_for_ports import declared_ports
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
-from flota.v1 import features
 from flota.v1.network_options import HOST, STABLE_ADDRESS_OPTION
 from flota.v1.network_policy import adds_net_admin
 from flota.v1.objects_pb2 import Service
@@ -41,7 +39,6 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
         yield Finding(f"network option {option!r} is ignored: only {STABLE_ADDRESS_OPTION} is known", key="networks")
     if spec.quorum and declared_quorum(spec) is None:
         yield Finding(f"quorum {spec.quorum} is ignored: the tasks of a job are no members", key="x-flota.quorum")
-    yield from _of_declared_ports(tx, service)
     yield from schedule_warnings(service)
     yield from too_small(tx, service)
     yield from platform_warnings(spec, tx.nodes)
@@ -135,14 +132,3 @@ def _of_placement(spec: ServiceSpec) -> list[str]:
     if spec.task.placement.strategy == BINPACK and not fills_nodes(spec.task):
         warnings.append("strategy binpack: nothing is reserved, so no node is ever full; the tasks are spread")
     return warnings
-
-
-def _of_declared_ports(tx: Transaction, service: Service) -> Iterator[Finding]:
-    """Name a node whose release takes the listed ports for a guess. It still runs tasks, as it may have their data."""
-    if not declared_ports(service.spec.wait_for_ports):
-        return
-    for node in tx.nodes:
-        if placement_selects(service.spec, node) and not features.supports(node, features.DECLARED_PORTS):
-            refusal = features.node_refusal(node, features.DECLARED_PORTS)
-            yield Finding(f"a task may start without its ports, because {refusal}", key="x-flota.wait_for_ports")
-            return

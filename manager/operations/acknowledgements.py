@@ -9,7 +9,6 @@ from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
-from flota.v1 import features
 from flota.v1.problems_pb2 import Acknowledgement, AcknowledgeProblemsRequest, Problem
 
 MAX_DAYS, MAX_REASON_LENGTH = 366, 200
@@ -36,7 +35,6 @@ def acknowledge(
     how = f"for {request.duration.seconds}s: {request.reason}" if is_given else "withdrawn"
     op.record("AcknowledgeProblems", " ".join(filter(None, (request.code, request.name, how))))
     caller = op.caller_in(tx)
-    tx.check_feature(features.PROBLEM_LIST, what="an acknowledgement")
     until = timestamp(op.now() + request.duration.seconds)
     changed = []
     for problem in problems:

@@ -2,15 +2,12 @@
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, InvalidArgument
-from flota.specs.constraints import reservations_named
 from flota.specs.enum_names import word
-from flota.specs.limits import ALL_OF_NODE
-from flota.specs.services.worker_features import needed_feature
 from flota.v1 import features
 from flota.v1.error_reasons import Reason
 from flota.v1.network_options import BRIDGE, PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Service
-from flota.v1.port_ranges import PortRange, has_repeated_port, port_ranges
+from flota.v1.port_ranges import PortRange, port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig
 
@@ -21,14 +18,6 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
     """Raises FailedPrecondition if the spec uses a feature that a manager would ignore."""
     for feature in features.used_by(spec):
         tx.check_feature(feature)
-    if needed := needed_feature(spec.task):
-        tx.check_feature(needed)
-    if any(one.count == ALL_OF_NODE for one in spec.task.resources.reservations.generic):
-        tx.check_feature(features.ALL_GENERIC_RESOURCES)
-    if reservations_named(spec.task.placement.constraints):
-        tx.check_feature(features.RESERVED_NODES)
-    if has_repeated_port(port_ranges(spec.endpoint)):
-        tx.check_feature(features.DUAL_STACK_PORTS)
 
 
 def check_enforceable(tx: Transaction, spec: ServiceSpec) -> None:

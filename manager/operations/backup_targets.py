@@ -12,7 +12,6 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.specs.errors import SpecError, did_you_mean
 from flota.specs.ownership import BACKUP_SECRET
 from flota.specs.volumes.backup_rules import check_plan
-from flota.v1 import features
 from flota.v1.backups_pb2 import BackupRepository, BackupTarget
 from flota.v1.objects_pb2 import Secret
 from flota.v1.specs_pb2 import ServiceSpec
@@ -59,7 +58,6 @@ def set_target(tx: Transaction, op: Operation, asked: BackupTarget) -> None:
     Raises InvalidArgument, NotFound, AlreadyExists, FailedPrecondition, OutOfSequence.
     """
     op.record("SetBackupTarget", asked.name)
-    tx.check_feature(features.BACKUPS)
     _check(tx, asked)
     target = copy.deepcopy(asked)
     if asked.meta.HasField("version"):

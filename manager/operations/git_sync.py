@@ -13,7 +13,6 @@ from flota.specs.findings import Finding, Severity
 from flota.specs.git_sync import secrets_of
 from flota.specs.ownership import STACK
 from flota.stacks.difference import Fields, by_names, differing_fields
-from flota.v1 import features
 from flota.v1.following_pb2 import (
     ENV_FILE_VALUES_ALL,
     ENV_FILE_VALUES_COMMITTED,
@@ -46,12 +45,7 @@ def secret_data(tx: Transaction, op: Operation, name: str) -> bytes:
 def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec) -> None:
     """Raises FailedPrecondition, NotFound, PermissionDenied."""
     op.record("FollowStack", name)
-    tx.check_feature(features.FOLLOWED_STACKS)
     check_stack(op.caller_in(tx), name)
-    if spec.variables or spec.variables_secret or not spec.paths:
-        tx.check_feature(features.FOLLOW_VARIABLES)
-    if spec.holds_failures:
-        tx.check_feature(features.ORDERED_RELEASES)
     for secret in secrets_of(spec):
         secret_data(tx, op, secret)
         if (found := secret_in_effect(tx, secret)) is not None:
@@ -74,7 +68,6 @@ def follow(
     stack = copy.deepcopy(stored) if stored is not None else FollowedStack(id=op.new_id(), name=name)
     stack.spec.CopyFrom(spec)
     if env_file_values:
-        tx.check_feature(features.ENV_FILE_CHOICE)
         stack.status.env_file_values = env_file_values
     elif stored is None:
         deployed = tx.stacks.by_name(name) if tx.services.by("stack", name) else None
@@ -96,7 +89,7 @@ def sync(tx: Transaction, op: Operation, name: str) -> FollowedStack:
         raise FailedPrecondition(f"stack {name} is suspended: run `flota stack resume {name}` first")
     _ask(stack)
     stack.status.outdated = True
-    stack.status.applies_all = features.supports(tx.cluster, features.COMMIT_DIFFERENCES)
+    stack.status.applies_all = True
     tx.update(stack)
     return stack
 
@@ -104,7 +97,6 @@ def sync(tx: Transaction, op: Operation, name: str) -> FollowedStack:
 def suspend(tx: Transaction, op: Operation, name: str, suspended: bool) -> FollowedStack:
     """Suspend git sync, or resume it and poll immediately. Raises FailedPrecondition, NotFound, PermissionDenied."""
     stack = copy.deepcopy(_stored(tx, op, "SuspendStack" if suspended else "ResumeStack", name))
-    tx.check_feature(features.SUSPENDED_STACKS)
     stack.status.suspended = suspended
     if not suspended:
         stack.status.asked += 1
@@ -135,7 +127,7 @@ def note_findings(tx: Transaction, name: str, findings: Sequence[Finding]) -> No
     status = stack.status
     status.ClearField("notes")
     for finding in findings:
-        if finding.severity == Severity.NOTE and features.supports(tx.cluster, features.SHOWN_NOTES):
+        if finding.severity == Severity.NOTE:
             status.notes.append(finding.to_message())
         elif finding not in status.warnings:
             status.warnings.append(finding)
@@ -146,7 +138,7 @@ def note_findings(tx: Transaction, name: str, findings: Sequence[Finding]) -> No
 def note_rollback(tx: Transaction, name: str, fields: Fields, *, of_stack: bool = False) -> None:
     """Remember the fields that a user rolls back, by service, if the stack is followed."""
     stored = tx.followed_stacks.by_name(name)
-    if stored is not None and fields and features.supports(tx.cluster, features.COMMIT_DIFFERENCES):
+    if stored is not None and fields:
         stack = copy.deepcopy(stored)
         _add(stack.status.rolled_back, fields)
         if of_stack:

@@ -22,7 +22,6 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.specs.dashboard import host_of
 from flota.specs.networks.small_mtu import keep_ipv6
 from flota.specs.networks.subnets import subnets_of
-from flota.v1 import features
 from flota.v1.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec
@@ -55,7 +54,6 @@ def create_network(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = 
     _check_single_ingress(spec, tx.networks)
     _check_no_overlap(spec, tx.networks)
     if is_in_lan(spec):
-        tx.check_feature(features.LAN_NETWORKS)
         _check_parent(spec, tx.networks)
     tx.create(network)
     return network

@@ -13,8 +13,7 @@ from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.specs.errors import did_you_mean
-from flota.specs.notifications import ALL, CHOICES, DEPLOYED, HEARTBEAT, PAGERS
-from flota.v1 import features
+from flota.specs.notifications import CHOICES, DEPLOYED, HEARTBEAT, PAGERS
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Secret
 from flota.v1.reverse_proxy import NOTIFIER, PURPOSE
@@ -65,11 +64,6 @@ def create_notifier(tx: Transaction, op: Operation, id: str, name: str, url: str
     name = name or _free(HEARTBEAT if HEARTBEAT in topics else scheme, tx.notifiers.by_name)
     op.record("CreateNotifier", name)
     _check_admin(tx, op)
-    tx.check_feature(features.NOTIFIERS)
-    if HEARTBEAT in topics:
-        tx.check_feature(features.HEARTBEATS)
-    if ALL in topics or DEPLOYED in topics:
-        tx.check_feature(features.DEPLOY_NOTIFICATIONS)
     op.serialize()
     if tx.notifiers.by_name(name) is not None:
         raise AlreadyExists(f"notifier name {name!r} is taken")

@@ -10,7 +10,6 @@ from flota.specs.rollout.monitoring import Result, monitor, ran_for
 from flota.specs.rollout.status import is_about
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import ended_as_expected, is_another, is_job, is_outdated
-from flota.v1 import features
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import REPLICAS
@@ -85,8 +84,6 @@ def _has_run(tables: ReadTables, service: Service) -> bool:
 
 def carry_standing(tx: Transaction, changed: Service, stored: Service) -> None:
     """Set the standing of `changed`, which is `stored` with the spec of an update."""
-    if not features.supports(tx.cluster, features.VERSION_STANDING):
-        return
     changed.standing = standing_of(tx, stored)
     if _differ(stored.spec, changed.spec):
         # Edits of a service that runs nothing can be undone one by one.

@@ -5,16 +5,14 @@ from collections.abc import Iterable, Iterator
 from flota.manager.store import ReadTables, Store, Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from flota.specs.dashboard import host_of
-from flota.specs.routing import earlier_releases
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
 from flota.specs.routing.resolving import route_warnings as warnings_of_resolved
 from flota.specs.rules.routes import route_key
 from flota.specs.syntax.traefik import is_traefik
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.reverse_proxy import BY_SERVER_NAME, LARGEST_PAGE, PAGE, PORTS, PURPOSE, USERS, place_of
-from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState, PortConfig
 
@@ -23,9 +21,6 @@ def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> No
     """Check that no other service has the same host and path. Raises AlreadyExists, FailedPrecondition."""
     if not spec.routes:
         return
-    # Managers of earlier releases do not understand routers, so convert routers to plain routes where possible.
-    if not features.supports(tx.cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(spec)):
-        tx.check_feature(features.ROUTERS, what)
     for route in spec.routes:
         _check_named(tx, route)
     for host in filter(None, map(host_of, tx.clusters)):
@@ -52,7 +47,15 @@ def _collide(one: HttpRoute, other: HttpRoute) -> bool:
     if one.HasField("router") and other.HasField("router"):
         # Many stacks define the same catch-all router that redirects to HTTPS.
         return bool(one.host) and route_key(one) == route_key(other)
-    return earlier_releases.is_plain(one) and earlier_releases.is_plain(other)
+    return _is_plain(one) and _is_plain(other)
+
+
+def _is_plain(route: HttpRoute) -> bool:
+    """Whether the route matches requests by host and path prefix only."""
+    return all(
+        one.kind == RouteCondition.KIND_PATH_PREFIX and not one.negated and one.value.rstrip("/") == route.path
+        for one in route.router.conditions
+    )
 
 
 def _check_named(tx: Transaction, route: HttpRoute) -> None:
@@ -85,7 +88,6 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
         return
     if not (nodes := list(nodes)):
         yield "no node answers routes: none fulfils the constraints of swarm update --front-door-constraint"
-    yield from earlier_releases.outdated_nodes(nodes, spec)
     problems: dict[tuple[str, str], list[str]] = {}
     for node in nodes:
         if node.description.door_trouble and node.status.state != NodeState.NODE_STATE_DOWN:

@@ -16,7 +16,6 @@ from flota.specs.recovery import is_isolated
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.schedules import ENABLE, asks_for_runs, is_enabled_by_labels, run_name, schedule_of
 from flota.specs.services.service_tasks import is_scheduled
-from flota.v1 import features
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
 from flota.v1.specs_pb2 import ServiceSpec
@@ -31,7 +30,7 @@ def follow_spec(tx: Transaction, op: Operation, changed: Service, stored: Servic
     """Update the job status of `changed` to match its new spec. Never starts a run. Raises InvalidArgument."""
     now = op.now()
     if stored is None or not is_scheduled(stored):
-        if not asks_for_runs(changed.spec) or not is_supported(tx):
+        if not asks_for_runs(changed.spec):
             return
         _check_labels(changed.spec)
         take_over(tx, changed, now)
@@ -53,10 +52,6 @@ def follow_spec(tx: Transaction, op: Operation, changed: Service, stored: Servic
         if changed.spec.stopped and status.HasField("active"):
             end_run(status, JobRun.STATE_CANCELLED, now, "the service was stopped")
         plan_from(changed, now)
-
-
-def is_supported(tables: ReadTables) -> bool:
-    return any(features.supports(cluster, features.SCHEDULES) for cluster in tables.clusters)
 
 
 def _check_labels(spec: ServiceSpec) -> None:

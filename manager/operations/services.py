@@ -63,7 +63,6 @@ from flota.specs.services.service_tasks import (
     is_outdated,
     is_scheduled,
 )
-from flota.v1 import features
 from flota.v1.error_reasons import Reason
 from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
@@ -104,9 +103,9 @@ def create_service(
     check_service(asked)
     if (holder := tx.services.by_name(name)) is not None:
         raise AlreadyExists.of("service", name, holder.id)
-    service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=_storable(tx, as_given))
-    _note_explicit_monitors(tx, service, asked, () if has_passed else UPDATE_CONFIGS)
-    service.takes_additions = features.supports(tx.cluster, features.STACK_ADDITIONS)
+    service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=_storable(as_given))
+    _note_explicit_monitors(service, asked, () if has_passed else UPDATE_CONFIGS)
+    service.takes_additions = True
     _complete(tx, op, service.spec, None)
     _admit(tx, op, service, None)
     service.spec_version.index = op.next_version()
@@ -114,8 +113,7 @@ def create_service(
     if is_job(service):
         _begin_run(service, op.now())
     service.restored = has_passed
-    # A leader of an earlier release would start the service without ending the deferral.
-    if may_defer_ports and service.spec.stopped and features.supports(tx.cluster, features.DEFERRED_PORTS):
+    if may_defer_ports and service.spec.stopped:
         ports = ingress_ports(service.spec.endpoint.ports)
         service.defers_ports = any(is_published_by_docker(port, tx.nodes) for port in ports)
     if not has_passed:
@@ -159,22 +157,20 @@ def update_service(
     check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
     if spec.annotations.name != name:
         raise Unsupported(f"service {name} cannot be renamed to {spec.annotations.name!r}: create another one")
-    if may_become_job and becomes_job(stored.spec, spec):
-        tx.check_feature(features.SERVICES_TO_JOBS)
-    else:
+    if not (may_become_job and becomes_job(stored.spec, spec)):
         _check_same_mode(spec, stored)
     changed = Service()
     changed.CopyFrom(stored)
     changed.spec.CopyFrom(with_defaults(spec))
     changed.defers_ports = defers_ports(stored) and spec.stopped
-    _note_explicit_monitors(tx, changed, spec, {*stored.explicit_monitors, *explicit_monitors})
+    _note_explicit_monitors(changed, spec, {*stored.explicit_monitors, *explicit_monitors})
     changed.spec.task.container.registry_auth = login_for(spec, stored.spec)
     _complete(tx, op, changed.spec, stored.spec)
     keep_admins_login(tx, op.caller_in(tx), changed.spec, stored.spec)
     if changed.spec != stored.spec:
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
-    if as_given := _storable(tx, as_given):
+    if as_given := _storable(as_given):
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
     runs_again = (
@@ -221,19 +217,18 @@ def _check_same_mode(spec: ServiceSpec, stored: Service) -> None:
         raise Unsupported(message, reason=Reason.JOB_MODE_FIXED if has_job_mode(stored.spec) else None)
 
 
-def _storable(tx: Transaction, as_given: bytes) -> bytes:
-    """Return `as_given`, or nothing below feature level 4. Raises InvalidArgument if it is too large."""
+def _storable(as_given: bytes) -> bytes:
+    """Return `as_given`. Raises InvalidArgument if it is too large."""
     if len(as_given) > _LARGEST_AS_GIVEN:
         raise InvalidArgument.of("as_given", f"{len(as_given)} bytes", f"at most {_LARGEST_AS_GIVEN} are allowed")
-    return as_given if features.supports(tx.cluster, features.SPEC_AS_GIVEN) else b""
+    return as_given
 
 
-def _note_explicit_monitors(tx: Transaction, service: Service, asked: ServiceSpec, known: Collection[str]) -> None:
+def _note_explicit_monitors(service: Service, asked: ServiceSpec, known: Collection[str]) -> None:
     """Record the monitor times that equal the default but are the user's own, as those in `known` are."""
-    if features.supports(tx.cluster, features.EXPLICIT_MONITORS):
-        given = [name for name in UPDATE_CONFIGS if name in known or omits_defaults(asked)]
-        default = Duration(seconds=MONITOR_SECONDS)
-        service.explicit_monitors[:] = [name for name in given if getattr(asked, name).monitor == default]
+    given = [name for name in UPDATE_CONFIGS if name in known or omits_defaults(asked)]
+    default = Duration(seconds=MONITOR_SECONDS)
+    service.explicit_monitors[:] = [name for name in given if getattr(asked, name).monitor == default]
 
 
 def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
@@ -283,7 +278,6 @@ def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
     stored = _stored(tx, op, "PauseUpdate", reference)
     if update_status.is_paused(stored):
         return stored
-    tx.check_feature(features.PAUSED_UPDATES)
     service = stored
     if not update_status.is_under_way(stored):
         if not _is_about_to_update(tx, stored) and not gate_status.is_closed(stored):
@@ -467,12 +461,11 @@ def _begin_rollback(tx: Transaction, op: Operation, changed: Service, stored: Se
     update_status.leave_gate(changed)
     # A second rollback must not return to a bad version. `rollback --to` still can.
     _set_rollback_target(changed, stored if may_be_restored(tx, stored, op.now()) else None)
-    if features.supports(tx.cluster, features.VERSION_STANDING):
-        # A user may name any revision, whereas a stack returns only to one that has succeeded.
-        assumed = Service.STANDING_UNPROVEN if revision else Service.STANDING_PROVEN
-        is_previous = changed.spec_version == stored.previous_spec_version
-        changed.standing = stored.previous_standing if is_previous else assumed
-        changed.previous_standing = standing_of(tx, stored)
+    # A user may name any revision, whereas a stack returns only to one that has succeeded.
+    assumed = Service.STANDING_UNPROVEN if revision else Service.STANDING_PROVEN
+    is_previous = changed.spec_version == stored.previous_spec_version
+    changed.standing = stored.previous_standing if is_previous else assumed
+    changed.previous_standing = standing_of(tx, stored)
     if is_job(changed):
         _begin_run(changed, op.now())
         return

@@ -21,7 +21,6 @@ from flota.specs.networks.subnets import (
     why_unusable,
 )
 from flota.specs.node_names import node_name
-from flota.v1 import features
 from flota.v1.address_ranges import Range, collapsed, parsed, ranges_of
 from flota.v1.control_pb2 import SubnetChange
 from flota.v1.objects_pb2 import Cluster, Network
@@ -30,7 +29,6 @@ from flota.v1.types_pb2 import IpamConfig
 
 def change_subnets(tx: Transaction, cluster: Cluster, change: SubnetChange) -> None:
     """Apply `change` to `cluster`, a copy that the caller stores. Raises InvalidArgument, FailedPrecondition."""
-    tx.check_feature(features.SUBNET_CHANGES)
     if change.address_pools or change.subnet_length:
         _set_pools(cluster, change)
     networks, pools = list(tx.networks), Pools.of(cluster)
@@ -51,7 +49,6 @@ def change_subnets(tx: Transaction, cluster: Cluster, change: SubnetChange) -> N
     moving = [one for one in networks if has_to_move(one)]
     if not moving:
         return
-    _check_nodes(tx)
     _check_no_fixed_address(tx, moving)
     taken = [*in_use(networks, tx.nodes), *([wanted] if wanted else [])]
     from_pools = [one for one in moving if wanted is None or one is not ingress]
@@ -119,19 +116,6 @@ def _ingress_subnet(tx: Transaction, text: str, ingress: Network | None) -> IPv4
     if size < used:
         raise refusal(f"it has {size} addresses, and the ingress network uses {used}")
     return subnet
-
-
-def _check_nodes(tx: Transaction) -> None:
-    """Raise FailedPrecondition if a node's release cannot renumber. Its tasks could not reach the new addresses."""
-    older = sorted(
-        node_name(node)
-        for node in tx.nodes
-        if node.description.engine.version and not node.description.renumbers_networks
-    )
-    if older:
-        raise FailedPrecondition(
-            f"networks cannot be renumbered while nodes run an earlier release: upgrade or remove {', '.join(older)}"
-        )
 
 
 def _check_no_fixed_address(tx: Transaction, networks: Sequence[Network]) -> None:

@@ -21,6 +21,5 @@ def check_tunnels(tx: Transaction, wanted: NodeTunnels.ValueType, before: NodeTu
     lacking = sorted(node_name(node) for node in nodes if not node.description.reach.HasField("key"))
     if lacking:
         raise FailedPrecondition(
-            f"tunnels cannot be turned on while nodes lack WireGuard or run an earlier release: {', '.join(lacking)} "
-            "(flota doctor there says which)"
+            f"tunnels cannot be turned on while nodes lack WireGuard: {', '.join(lacking)} (run flota doctor there)"
         )

@@ -20,7 +20,6 @@ from flota.manager.watch_loop import WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.problems import by_urgency
 from flota.specs.services.service_tasks import is_idle
-from flota.v1 import features
 from flota.v1.problems_pb2 import PastProblem, Problem
 
 _log = structlog.get_logger("problems")
@@ -130,11 +129,9 @@ class Problems(WatchLoop):
     async def _reconcile(self) -> float:
         self._has_events, self._ran_at = False, self._clock.now()
         listed = await self._refresh()
-        # Problems are stored only once all managers support them. Until then, start times are kept in memory.
-        if features.supports(self._store.cluster, features.PROBLEM_LIST) and self._state.needs_storing:
+        if self._state.needs_storing:
             await self._store_records()
-        if features.supports(self._store.cluster, features.PROBLEM_HISTORY):
-            await self._update_history(listed)
+        await self._update_history(listed)
         return self._pause()
 
     async def _refresh(self) -> ProblemList:

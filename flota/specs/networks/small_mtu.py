@@ -6,7 +6,6 @@ over IPv6. If the nodes' data path uses IPv6, the network is therefore made an e
 
 from collections.abc import Collection
 
-from flota.v1 import features
 from flota.v1.network_options import ENCRYPTED_OPTION, is_in_lan
 from flota.v1.node_reach import data_path_of, has_tunnels, is_inside
 from flota.v1.objects_pb2 import Cluster, Network, Node
@@ -16,11 +15,8 @@ DIRECT_MTU, TUNNELLED_MTU = 1350, 1440
 
 
 def keep_ipv6(network: Network, cluster: Cluster, nodes: Collection[Node]) -> None:
-    """Set up `network` to keep IPv6 at a small MTU. Does nothing if any node's release lacks support for that."""
+    """Set up `network` to keep IPv6 at a small MTU."""
     if not network.spec.ipv6_enabled or is_in_lan(network.spec):
-        return
-    feature = features.IPV6_AT_ANY_MTU
-    if not features.supports(cluster, feature) or not all(features.supports(node, feature) for node in nodes):
         return
     network.keeps_ipv6 = True
     mtus = [node.description.reach.mtu for node in nodes if ":" in data_path_of(node)]

@@ -82,9 +82,7 @@ def add(total: RequestCounts, more: RequestCounts, *, with_latency: bool = True)
 def _slowness(gate: Gate, factor: float, significant: float, at_end: bool) -> str:
     new, old = dict(gate.canary.latencies), dict(gate.baseline.latencies)
     if not (any(new.values()) and any(old.values())):
-        # Nodes of release 0.2.0 report no histograms.
-        mean, old_mean = _typical(gate.canary), _typical(gate.baseline)
-        return _latencies(gate) if not new and not old and mean > _limit(old_mean, factor) else ""
+        return ""
     if _quantile(new, 0.5) > _limit(_quantile(old, 0.5), math.sqrt(factor)) and mann_whitney(new, old) >= significant:
         # The canary is clearly slower, so compare it with the limit: the old latencies times `factor`. At the end of a
         # step, the canary fails unless it is significantly below the limit. During the step, it fails only if it is
@@ -134,11 +132,6 @@ def _error_share(counts: RequestCounts) -> float:
     return counts.errors / counts.requests if counts.requests else 0.0
 
 
-def _typical(counts: RequestCounts) -> float:
-    """The median latency, or the mean if there is no histogram."""
-    return _quantile(counts.latencies, 0.5) or (counts.seconds / counts.requests if counts.requests else 0.0)
-
-
 def _percent(share: float) -> str:
     return f"{100 * share:.1f}".removesuffix(".0") + " %"
 
@@ -148,4 +141,5 @@ def _errors(gate: Gate) -> str:
 
 
 def _latencies(gate: Gate) -> str:
-    return f"latency: {1000 * _typical(gate.canary):,.0f} ms against {1000 * _typical(gate.baseline):,.0f} ms"
+    new, old = (_quantile(counts.latencies, 0.5) for counts in (gate.canary, gate.baseline))
+    return f"latency: {1000 * new:,.0f} ms against {1000 * old:,.0f} ms"

@@ -13,7 +13,6 @@ from flota.specs.services.service_tasks import is_job
 from flota.specs.status_phrases import causes_of
 from flota.specs.syntax.units import NANO, format_size
 from flota.specs.wording import PLACEMENT_HINT
-from flota.v1 import features
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.route_order import backend_port
 from flota.v1.types_pb2 import PortConfig, TaskState
@@ -97,7 +96,7 @@ def _has_known_ports(slot: Slot) -> bool:
     container = slot.task.status.container
     is_running = slot.task.status.state == TaskState.TASK_STATE_RUNNING and bool(container.pid)
     is_complete = len(container.listening_ports) < _MAX_PORTS
-    return is_running and is_complete and features.supports(slot.node, features.LISTENING_PORTS)
+    return is_running and is_complete and slot.node is not None
 
 
 def _first(tasks: Sequence[Task]) -> Task:

@@ -24,9 +24,8 @@ _CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
 # Timeouts in seconds. _ORDER_LIMIT applies to a certificate order, and _LIMIT to any other job. A challenge must reach
 # all nodes within _SPREAD, and a node must answer each probe within _ANSWER.
 _ORDER_LIMIT, _LIMIT, _SPREAD, _ANSWER = 300.0, 60.0, 20.0, 2.0
-# A node before 0.10.0 reloads for a challenge, and its old HAProxy process briefly shares the port. Several consecutive
-# probes must therefore succeed.
-_IN_A_ROW, _INTERVAL = 6, 0.1
+# Seconds between the probes of a node.
+_INTERVAL = 0.1
 # After a change of leader, a node's state is unknown until it reconnects. Its reverse proxy serves all the while.
 _SERVING = (NodeState.NODE_STATE_READY, NodeState.NODE_STATE_UNKNOWN)
 Message = dict[str, Any]
@@ -171,10 +170,10 @@ async def _until_answered(store: Store, host: str, path: str, answer: str) -> No
     }
 
     async def watch(address: str) -> None:
-        right = 0
-        while right < _IN_A_ROW:
+        response = ""
+        while not response.endswith(answer):
             await asyncio.sleep(_INTERVAL)
-            right = right + 1 if (await _ask(address, host, path)).endswith(answer) else 0
+            response = await _ask(address, host, path)
         del unreachable[address]
 
     with suppress(TimeoutError):

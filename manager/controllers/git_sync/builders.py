@@ -22,7 +22,7 @@ from flota.manager.store import Store
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.rpc.servers import local_server
 from flota.specs.node_names import node_name
-from flota.v1 import features, local_pb2_grpc
+from flota.v1 import local_pb2_grpc
 from flota.v1.local_pb2 import AgentStatusRequest, AgentStatusResponse, BuildImageMessage, BuildImageRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.platforms import architecture_in, architecture_of
@@ -52,8 +52,7 @@ def choose(
     def can_build(info: NodeInfo) -> bool:
         if info.memory < _MIN_MEMORY or info.node.description.pressures or architecture_of(info.node) != wanted:
             return False
-        is_compatible = features.supports(info.node, features.REMOTE_BUILDS)
-        return info is leader or (takes_any_task(info) and is_compatible)
+        return info is leader or takes_any_task(info)
 
     def rank(info: NodeInfo) -> tuple[bool, int, bool, bool, bytes]:
         share = min(info.memory // (running.get(info.id, 0) + 1), _AMPLE_MEMORY)
@@ -121,7 +120,7 @@ class Builders:
         if info is None:
             raise ResourceExhausted(
                 f"no node can build for {architecture}: an active node of that architecture is needed that is not "
-                f"reserved, has release 0.3.0 or later, and has {_MIN_MEMORY >> 20}MiB of unreserved memory"
+                f"reserved, and has {_MIN_MEMORY >> 20}MiB of unreserved memory"
             )
         options.resources.CopyFrom(limits_on(info))
 

@@ -2,13 +2,11 @@
 
 import copy
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from flota.specs.rollout.followed_images import has_moved_on
 from flota.stacks.difference import IMAGE_FIELD, Baseline, changed_fields
 from flota.stacks.records import CONVERGED, unpack
-from flota.stacks.versions import FROM_VARIABLE
-from flota.v1 import features
 from flota.v1.following_pb2 import (
     ENV_FILE_VALUES_ALL,
     ENV_FILE_VALUES_COMMITTED,
@@ -17,7 +15,7 @@ from flota.v1.following_pb2 import (
     FollowStatus,
     ReadCommitResponse,
 )
-from flota.v1.objects_pb2 import Cluster, Node, Secret, Service
+from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
@@ -32,17 +30,6 @@ def content_of(read: ReadCommitResponse) -> str:
         spec.task.container.registry_auth = ""
     images = repr(sorted(read.built.items())).encode()
     return hashlib.sha256(content.SerializeToString(deterministic=True) + images).hexdigest()
-
-
-def keeps_plain_variables(cluster: Cluster | None, nodes: Iterable[Node], own_secrets: Iterable[Secret]) -> bool:
-    """Whether values from encrypted files must stay in plain variables, so that the stack runs on older nodes.
-
-    Once a stack has moved its values into secrets, an older node that joins later does not change that.
-    """
-    if any(FROM_VARIABLE in secret.spec.annotations.labels for secret in own_secrets):
-        return False
-    subjects: list[Cluster | Node | None] = [cluster, *nodes]
-    return not all(features.supports(subject, features.SECRET_VARIABLES) for subject in subjects)
 
 
 def env_file_values(status: FollowStatus, past: Sequence[StoredRevision]) -> "EnvFileValues.ValueType":

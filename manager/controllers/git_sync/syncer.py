@@ -47,7 +47,6 @@ from flota.specs.versions import (
 )
 from flota.stacks.difference import Baseline, still_different
 from flota.stacks.orphaned_data import deployed_storage
-from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
 from flota.v1.platforms import is_mixed
 from flota.v1.releases_pb2 import SOURCE_FAULT_DISK_FULL, SOURCE_FAULT_REGISTRY_LOGIN, SOURCE_FAULT_UNSPECIFIED
@@ -178,10 +177,10 @@ class StackSyncer:
                 lost = {image for key, image in built.items() if key not in usable}
                 if decisions.is_to_deploy(stack.status, head, has_lost_image=bool(lost)):
                     await self._deploy(stack, op, credentials, head, usable)
-                elif lost - self._rebuilt and self._compares and decisions.may_rebuild(stack.status, head):
+                elif lost - self._rebuilt and decisions.may_rebuild(stack.status, head):
                     await self._rebuild(stack, op, credentials, usable)
                     self._rebuilt = lost
-                elif head == stack.status.commit and self._compares and not stack.status.checks_variables:
+                elif head == stack.status.commit and not stack.status.checks_variables:
                     await self._adopt(stack, op, credentials, usable)
                 elif stack.status.commit:
                     await self._check_drift(stack, op)
@@ -210,11 +209,6 @@ class StackSyncer:
             changed.looked_at.CopyFrom(timestamp(self.looked_at))
         return changed
 
-    @property
-    def _compares(self) -> bool:
-        """Whether all managers deploy only what a commit changes. Until then, a commit applies the whole file."""
-        return features.supports(self._store.trial().cluster, features.COMMIT_DIFFERENCES)
-
     async def _read(
         self,
         stack: FollowedStack,
@@ -242,15 +236,12 @@ class StackSyncer:
             request.image_stacks.extend(sorted(stacks))
             request.shared_images.update({key: ",".join(by) for key, by in shared_images(tx, stacks).items()})
         request.checks_variables = status.checks_variables or not status.commit
-        request.keeps_plain_variables = commits.keeps_plain_variables(
-            tx.cluster, self._store.nodes, self._store.secrets.by("stack", stack.name)
-        )
         request.allowed_unset.extend(status.unset_variables)
         services = self._store.services.by("stack", stack.name)
         request.storage.CopyFrom(deployed_storage(stack.name, services, self._store.nodes))
         if is_mixed(self._store.nodes):
             request.nodes.extend(self._store.nodes)
-            request.has_variants = features.supports(tx.cluster, features.IMAGE_VARIANTS)
+            request.has_variants = True
             for service in services:
                 request.placements[service.spec.annotations.name].CopyFrom(service.spec.task.placement)
         if self._stored(stack).status.suspended:
@@ -341,14 +332,14 @@ class StackSyncer:
     async def _deploy(
         self, stack: FollowedStack, op: Operation, credentials: bytes, head: str, built: dict[str, str]
     ) -> None:
-        read, spec, compares = await self._read(stack, op, credentials, head, built), stack.spec, self._compares
+        read, spec = await self._read(stack, op, credentials, head, built), stack.spec
         if read.error:
             await self._write(
                 stack, lambda status: decisions.refused(status, read.commit, read.error, read.build_output)
             )
             return
-        content = await asyncio.to_thread(commits.content_of, read) if compares else ""
-        if compares and content == stack.status.content and not (stack.status.outdated or stack.status.applies_all):
+        content = await asyncio.to_thread(commits.content_of, read)
+        if content == stack.status.content and not (stack.status.outdated or stack.status.applies_all):
             await self._write(
                 stack, lambda status: commits.with_same_content(commits.after_reading(status, read), read.commit)
             )
@@ -360,7 +351,7 @@ class StackSyncer:
         def decided(status: FollowStatus) -> FollowStatus:
             if status.suspended:
                 raise _Superseded
-            changed = _with_run(commits.after_reading(status, read) if compares else status, run, outdated=False)
+            changed = _with_run(commits.after_reading(status, read), run, outdated=False)
             # Clear the failure, so that a force push back to the failed commit supersedes this commit.
             changed.failed_commit = changed.failure = ""
             # Preserve a `stack sync` request that arrived while the commit was being read.
@@ -402,8 +393,6 @@ class StackSyncer:
 
     async def _baseline(self, stack: FollowedStack, *, restores: bool = False) -> Baseline | None:
         """Return the baseline to compare the Compose files with, or None if the whole file is applied."""
-        if not self._compares:
-            return None
         current = copy.deepcopy(self._stored(stack))
         # Use the earlier values, because storing the run has cleared these fields.
         current.status.applies_all, current.status.outdated = stack.status.applies_all, stack.status.outdated

@@ -17,7 +17,6 @@ from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_idle, is_job
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.task_states import (
@@ -85,8 +84,6 @@ def refusal(node: Node, tables: ReadTables, facts: Facts) -> str:
     """Return an obstacle to rebooting the node that waiting would not resolve; empty if there is none."""
     if node.status.state == NodeState.NODE_STATE_DOWN:
         return "it is down"
-    if not features.supports(node, features.REBOOTS):
-        return f"it runs flota {node.description.engine.version}, which cannot reboot on request: upgrade it"
     if not node.description.can_reboot:
         return "its daemon has no reboot command: run it under systemd, or set flota daemon --reboot-command"
     if (quorum := quorum_without(node, tables, facts)) is None:

@@ -40,7 +40,7 @@ def decide(stored: Service, tables: ReadTables, now: float, found_by: float = 0.
     looks active may have finished, so nothing is skipped, replaced or timed out. `refusal` is the reason why the
     schedule's owner may not start a run.
     """
-    if not is_scheduled(stored) and not _can_be_taken_over(stored, tables):
+    if not is_scheduled(stored) and not _can_be_taken_over(stored):
         return Decision()
     service = copy.deepcopy(stored)
     if not is_scheduled(service):
@@ -71,9 +71,9 @@ def _due_at(status: ScheduleStatus, found_by: float) -> float:
     return max(status.next_at.seconds, _known_from(status, found_by)) if status.HasField("next_at") else math.inf
 
 
-def _can_be_taken_over(service: Service, tables: ReadTables) -> bool:
-    """Whether the service has valid swarm-cronjob labels, set before the cluster supported schedules (level 4)."""
-    if not asks_for_runs(service.spec) or not runs.is_supported(tables):
+def _can_be_taken_over(service: Service) -> bool:
+    """Whether the service has valid swarm-cronjob labels, which a release without schedules has stored."""
+    if not asks_for_runs(service.spec):
         return False
     try:
         check_schedule(service.spec)

@@ -20,7 +20,7 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.schedules import is_enabled_by_labels, is_swarm_cronjob
 from flota.specs.services.service_tasks import is_scheduled
-from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
 from flota.v1.users_pb2 import Owner
@@ -36,7 +36,7 @@ class Schedules(WatchLoop):
     """The control loop for scheduled jobs. Runs on the leader."""
 
     name = "schedules"
-    kinds = ("service", "task", "node", "cluster")
+    kinds = ("service", "task", "node")
 
     def __init__(self, operations: Operations) -> None:
         super().__init__(operations.store, operations.clock)
@@ -69,11 +69,10 @@ class Schedules(WatchLoop):
             elif isinstance(obj, Service):
                 self._note_service(obj)
                 all_services |= is_swarm_cronjob(obj.spec)
-            elif isinstance(obj, Node):
-                if not isinstance(old, Node) or event.kind == StoreAction.KIND_REMOVE or is_news_for_tasks(old, obj):
-                    self._dirty |= self._active
-            elif isinstance(obj, Cluster) and isinstance(old, Cluster):
-                all_services |= obj.feature_level != old.feature_level
+            elif isinstance(obj, Node) and (
+                not isinstance(old, Node) or event.kind == StoreAction.KIND_REMOVE or is_news_for_tasks(old, obj)
+            ):
+                self._dirty |= self._active
         for service in self._store.services if all_services else ():
             self._note_service(service)
 

@@ -44,7 +44,6 @@ from flota.stacks.difference import Baseline, differing_fields
 from flota.stacks.errors import one_line
 from flota.stacks.model import StackState
 from flota.stacks.plan import Step
-from flota.v1 import features
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import (
     ON_FAILURE_HOLD,
@@ -107,7 +106,6 @@ class Submission:
         if not goes_back:
             names = {spec.annotations.name for spec in planned.stack.services}
             self._explicit_restarts = sorted(names.intersection(planned.stack.explicit_restarts))
-        is_ordered = not goes_back and features.supports(self.store.cluster, features.ORDERED_RELEASES)
         run.release.state = Release.STATE_DEPLOYING
         # Rolling back a failed rollback would return to the rejected version.
         run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
@@ -123,7 +121,7 @@ class Submission:
                 change.goes_back, change.has_run = goes_back, planned.has_run
                 if change.HasField("service") and change.name in live:
                     change.planned_version = live[change.name].spec_version.index
-            if is_ordered:
+            if not goes_back:
                 made = in_release_order(made, plan, live, detach=not needs_verdict)
             add_fingerprints(made)
             supplied_inputs.restrict(made, check)
@@ -131,7 +129,7 @@ class Submission:
 
         changes = await asyncio.to_thread(work)
         findings, empty_copies = await of_deploy(self.store, await self._try(planned.state, changes), self.op, planned)
-        if run.unattended and not goes_back and features.supports(self.store.cluster, features.HELD_COMMITS):
+        if run.unattended and not goes_back:
             # Nobody reads the warnings of a deploy from git. If a service would start on empty volumes, hold the
             # release until a user promotes it.
             run.release.awaits_promotion = bool(empty_copies)
@@ -225,7 +223,6 @@ class Submission:
         tx = await self.op.trial()
         if tx.stack_runs.get(self.run_id) is not None:
             return None
-        tx.check_feature(features.STACK_RUNS)
         self._check_turn(tx)
         caller = self.op.caller_in(tx)
         run = StackRun(id=self.run_id, stack=self.name, owner=owner_of(caller), address=caller.address, exclusive=True)
@@ -317,17 +314,16 @@ class Submission:
             previous = copy.deepcopy(previous)
             release.supersede(tx, previous, run)
             tx.update(previous)
-        if lock.older_clients_lock(tx, self.name) is not None:
+        if lock.clients_lock(tx, self.name) is not None:
             lease = records.LEASE_SECONDS
             run.events.add(text=f"That deploy has not renewed its lock for {lease:g} seconds: taking the lock over")
         lock.hold(tx, run, self.op.now())
         queues.take_turn(tx, self.name, self.options.ticket)
         if run.release.awaits_promotion:
             release.observe(tx, run, Observation(Event.HOLD, run.release.reason), self.op.now())
-        if features.supports(tx.cluster, features.SHOWN_NOTES):
-            remember_notes(stack, (Finding.from_message(event.finding) for event in run.events))
-            if self._explicit_restarts is not None:
-                stack.explicit_restarts[:] = self._explicit_restarts
+        remember_notes(stack, (Finding.from_message(event.finding) for event in run.events))
+        if self._explicit_restarts is not None:
+            stack.explicit_restarts[:] = self._explicit_restarts
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)
         (tx.create if stored is None else tx.update)(stack)

@@ -18,7 +18,6 @@ from flota.specs.rollout import updates
 from flota.specs.rollout.status import is_about, is_monitoring
 from flota.specs.services.service_tasks import is_job
 from flota.stacks.records import CONVERGED
-from flota.v1 import features
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import Release, Stack, StoredRevision
 
@@ -34,7 +33,7 @@ def record(tx: Transaction, name: str, now: float) -> None:
 
 def unproven_services(tables: Store | Transaction, newest: StoredRevision, now: float) -> list[str]:
     """Return the names of the services that have not become ready with their version of the newest revision."""
-    if newest.outcome == CONVERGED or not features.supports(tables.cluster, features.ROLLOUTS):
+    if newest.outcome == CONVERGED:
         return []
     release = (tables.stacks.by_name(newest.stack) or Stack()).release
     written = {member.id: member for member in release.members if member.version and not member.left}

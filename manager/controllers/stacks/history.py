@@ -1,7 +1,7 @@
-"""Stores a stack's revisions, and stays compatible with older clients that keep revisions in configs.
+"""Stores a stack's revisions.
 
-Revisions that older clients write as configs are moved into the store ("adopted"). Stored revisions are also listed as
-configs, so that older clients and `docker stack rm` remove them together with the stack.
+A client that deploys a large stack itself writes its revision as a config, which is moved into the store ("adopted").
+Stored revisions are also listed as configs, so that such a client and `docker stack rm` see them.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ def adopt(tx: Transaction, config_id: str, stack_id: str) -> None:
     if all(each.number != revision.number for each in tx.stack_revisions.by("stack", revision.stack)):
         revision.ClearField("meta")
         tx.create(revision)
-        # Trim the history here, because an older client does so only when an admin runs it.
+        # Trim the history here, because a client does so only when an admin runs it.
         drop_oldest(tx, revision.stack)
 
 

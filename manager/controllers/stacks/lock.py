@@ -1,7 +1,7 @@
 """The deploy lock, which allows one exclusive run per stack at a time.
 
-The Stack object arbitrates between runs. Older clients use a config named STACK.deploying as their lock. An exclusive
-run also holds that config, and waits while an older client holds it.
+The Stack object arbitrates between runs. A client that deploys a large stack itself uses a config named STACK.deploying
+as its lock. An exclusive run also holds that config, and waits while a client holds it.
 """
 
 import copy
@@ -62,7 +62,7 @@ def locked_by(tables: Store | Transaction, name: str, followers: Followers, now:
     run = exclusive_run(tables, name)
     if run is not None and (not run.waiting or (_keeps_its_turn(run) and followers.is_followed(run.id))):
         return run.started_by
-    config = older_clients_lock(tables, name)
+    config = clients_lock(tables, name)
     if config is None:
         return ""
     renewed_at = seconds(config.meta.updated_at)
@@ -76,7 +76,8 @@ def _keeps_its_turn(run: StackRun) -> bool:
     return not run.detach and next_state(run.release.state, Event.NEW_COMMIT) is None
 
 
-def older_clients_lock(tables: Store | Transaction, name: str) -> Config | None:
+def clients_lock(tables: Store | Transaction, name: str) -> Config | None:
+    """Return the lock if a client holds it, and not a run."""
     config = _lock(tables, name)
     return config if config is not None and _RUN not in config.spec.annotations.labels else None
 
@@ -97,7 +98,7 @@ def hold(tx: Transaction, run: StackRun, now: float) -> None:
     """Take or renew the lock for `run`."""
     name, held = record_name(run.stack, "deploying"), _lock(tx, run.stack)
     if held is None and tx.configs.by_name(name) is not None:
-        # A user's own config has the name, so no older client can deploy this stack either.
+        # A user's own config has the name, so no client can lock this stack either.
         return
     config = Config(id=run.id) if held is None else copy.deepcopy(held)
     config.spec.annotations.name, config.spec.data = name, b"turn"

@@ -1,4 +1,4 @@
-"""The leader's loop for stacks: starts a runner for each unfinished run, adopts old revisions, removes leftovers."""
+"""The leader's loop for stacks: starts a runner for each unfinished run, adopts revisions, removes leftovers."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -10,16 +10,15 @@ from flota.manager.keyed_controller import KeyedController
 from flota.manager.operations import Operations
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, Transaction
 from flota.stacks.records import OUTCOME, REVISION, from_config
-from flota.v1 import features
 from flota.v1.ids import new_id
-from flota.v1.objects_pb2 import Cluster, Config
+from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackBatch, StackRun
 from flota.v1.stack_records import RECORD
 
 # Seconds for which a finished run or an orphaned batch is kept. Adoption of a revision without an outcome is delayed
-# equally long, because an older client can add the outcome only while the revision is a config.
+# equally long, because a client can add the outcome only while the revision is a config.
 KEEP_SECONDS = 600.0
-# The key for adopting old revisions and removing expired records.
+# The key for adopting revisions and removing expired records.
 _CLEANUP = "cleanup"
 
 
@@ -27,7 +26,7 @@ class StackController(KeyedController[str]):
     """Reconciles stack runs, keyed by run id."""
 
     name = "stacks"
-    kinds = ("stack_run", "stack_batch", "config", "cluster")
+    kinds = ("stack_run", "stack_batch", "config")
 
     def __init__(self, operations: Operations) -> None:
         super().__init__(operations.store, operations.clock)
@@ -65,8 +64,6 @@ class StackController(KeyedController[str]):
         return True
 
     async def _adopt(self) -> None:
-        if not features.supports(self._store.cluster, features.STACK_RUNS):
-            return
         for config in self._store.configs:
             if from_config(config) and (OUTCOME in config.spec.annotations.labels or self._has_expired(config)):
                 stack_id = new_id(self._operations.rng)
@@ -97,6 +94,4 @@ def _matters(event: Event) -> bool:
     obj, old = event.object, event.old
     if isinstance(obj, Config):
         return obj.spec.annotations.labels.get(RECORD) == REVISION
-    if isinstance(obj, Cluster):
-        return not isinstance(old, Cluster) or old.feature_level != obj.feature_level
     return not isinstance(obj, StackRun) or old is None or obj.finished

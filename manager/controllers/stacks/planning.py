@@ -40,7 +40,6 @@ from flota.stacks.one_shots import run_once
 from flota.stacks.plan import DeployPlan, plan
 from flota.stacks.records import CONVERGED, stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
-from flota.v1 import features
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import DeployInput, StackChange
@@ -122,9 +121,6 @@ async def make_plan(
         stack, warnings = Stack.from_message(name, given.spec), []
     else:
         raise InvalidArgument("the request has neither a stack spec nor a revision")
-    if not features.supports(store.cluster, features.STACK_SOURCES):
-        # An older leader would expose the Compose source to users with the viewer role.
-        stack.source = None
     state = state_of(store, name)
     add_credentials(tx, op.caller_in(tx), stack, state, inherits_logins=given.inherits_logins)
     if not is_admin(op.caller_in(tx)):
@@ -164,7 +160,7 @@ async def make_plan(
     seen.resolved = resolution.versions
     warnings += resolution.warnings
     past = store.stack_revisions.by("stack", name)
-    seen.converts_to_jobs = not rollback and features.supports(store.cluster, features.SERVICES_TO_JOBS)
+    seen.converts_to_jobs = not rollback
     # Undoing drift does not count as a rollback, because it restores the current commit.
     leaves_jobs = rollback and since is None
     completed = {one.number for one in past if one.outcome in ("", CONVERGED) and not one.incomplete}

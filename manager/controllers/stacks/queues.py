@@ -20,7 +20,6 @@ from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
 from flota.rpc.errors import FailedPrecondition, ResourceExhausted
-from flota.v1 import features
 from flota.v1.stack_pb2 import DeployQueue
 from flota.v1.types_pb2 import NodeRole
 
@@ -205,10 +204,8 @@ class DeployQueues(KeyedController[str]):
         def lapsed(seconds: float) -> set[str]:
             return {ticket for ticket, client in clients.items() if client.expires_at + seconds <= now}
 
-        kept_for = ABSENCE_SECONDS if features.supports(self._store.cluster, features.ABSENT_WAITERS) else 0.0
-
         def expire(tx: Transaction) -> None:
-            remove(tx, key, lapsed(kept_for))
+            remove(tx, key, lapsed(ABSENCE_SECONDS))
             _mark_absent(tx, key, lapsed(0))
 
         if lapsed(0):
@@ -218,5 +215,5 @@ class DeployQueues(KeyedController[str]):
         if not clients:
             del self._clients[key]
             return None
-        due = (client.expires_at + (kept_for if client.expires_at <= now else 0) for client in clients.values())
+        due = (client.expires_at + (ABSENCE_SECONDS if client.expires_at <= now else 0) for client in clients.values())
         return min(due) - self._clock.now()

@@ -133,7 +133,7 @@ def _end_hold(tx: Transaction, run: StackRun, now: float) -> None:
     run.release.has_failed = run.release.awaits_promotion = run.release.refuses_promotion = False
     del run.advice[:]
     history.set_outcome(tx, run, "")
-    if run.pending_services and lock.older_clients_lock(tx, run.stack) is None:
+    if run.pending_services and lock.clients_lock(tx, run.stack) is None:
         run.exclusive = True
         lock.hold(tx, run, now)
 

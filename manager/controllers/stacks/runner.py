@@ -138,7 +138,7 @@ class Runner:
                 # An earlier attempt with an unknown result was committed after all.
                 return
             check_stack(op.caller_in(tx), run.stack)
-            if run.exclusive and (other := lock.older_clients_lock(tx, run.stack)) is not None:
+            if run.exclusive and (other := lock.clients_lock(tx, run.stack)) is not None:
                 raise FailedPrecondition(f"{lock.holder_of(other)} took over stack {run.stack} with another deploy")
             step(tx, op, run)
             check_later_configs(tx, run)
@@ -191,8 +191,8 @@ class Runner:
 
         def change(tx: Transaction) -> None:
             run = self._own_copy(tx)
-            # An older client that has taken over the lock may have chosen the same revision number.
-            if revision is not None and lock.older_clients_lock(tx, run.stack) is None:
+            # A client that has taken over the lock may have chosen the same revision number.
+            if revision is not None and lock.clients_lock(tx, run.stack) is None:
                 history.record(tx, run, revision, new_id(self._operations.rng))
                 tx.update(run)
 
@@ -242,11 +242,11 @@ class Runner:
         await self._commit(seen, step, advance=0)
 
     async def _renewing(self, seen: StackRun, wait: Awaitable[None]) -> None:
-        """Await `wait` while renewing the lock, so that older clients do not take it over. Raises _Redirected."""
+        """Await `wait` while renewing the lock, so that no client takes it over. Raises _Redirected."""
 
         def renew(tx: Transaction) -> None:
             run = self._own_copy(tx)
-            if run.exclusive and lock.older_clients_lock(tx, run.stack) is None:
+            if run.exclusive and lock.clients_lock(tx, run.stack) is None:
                 tx.require(run)
                 lock.hold(tx, run, self._clock.now())
 

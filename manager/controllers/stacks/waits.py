@@ -77,7 +77,7 @@ async def until_over(
                 changes.drain()
                 for id, convergence in services.items():
                     _refresh(store, convergence)
-                    # A swarm below feature level 6 stores no rollouts.
+                    # The orchestrator may not have stored a rollout yet.
                     convergence.stored = store.rollouts.get(id) or await _evaluate(store, convergence, clock.now())
                 if (seen := await result_of(judge.check(clock.now()))) is not None:
                     await report(seen)

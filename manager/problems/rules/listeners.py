@@ -18,7 +18,6 @@ from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, ru
 from flota.specs.services.service_tasks import is_another, is_idle, is_job
 from flota.specs.sort_keys import slot_order
 from flota.specs.syntax.wait_for_ports import NONE, ports_text
-from flota.v1 import features
 from flota.v1.listening_ports import SHORT_TIMEOUT, reported_ports
 from flota.v1.objects_pb2 import EarlierListeners, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
@@ -119,8 +118,7 @@ def _listens(task: Task) -> bool:
 
 
 def _reports_ports(view: View, task: Task) -> bool:
-    node = view.store.nodes.get(task.node_id)
-    return features.supports(node, features.LISTENING_PORTS) and not task.status.container.ports_unknown
+    return view.store.nodes.get(task.node_id) is not None and not task.status.container.ports_unknown
 
 
 def _spec_of(view: View, service: Service, earlier: EarlierListeners, tasks: Sequence[Task]) -> TaskSpec | None:

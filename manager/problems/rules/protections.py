@@ -7,9 +7,7 @@ by their code prefix, `protection-`.
 from flota.manager.problems.model import ADVICE, SWARM, WARNING, AsyncFindings, Code, Findings, View, each, whole_swarm
 from flota.specs.problems import PROTECTION
 from flota.specs.volumes.writers import on_loss, written_alone
-from flota.v1 import features
 from flota.v1.node_reach import TUNNEL_PORT, is_hidden, is_inside
-from flota.v1.objects_pb2 import Cluster
 
 _MAX_NAMES = 5
 
@@ -46,7 +44,7 @@ async def unprotected_volumes(view: View) -> AsyncFindings:
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     exposed = f": {', '.join(sorted(names)[:_MAX_NAMES])}{more}" if names else ""
     text = f"a service whose node is lost starts on an empty volume, or writes twice to a shared one{exposed}"
-    fix = _when_possible(cluster, "flota swarm update --volume-on-loss wait")
+    fix = "flota swarm update --volume-on-loss wait"
     yield VOLUMES.problem(SWARM, text, fix, severity=WARNING if names else ADVICE)
 
 
@@ -58,14 +56,4 @@ def unencrypted_traffic(view: View) -> Findings:
     if any(node.description.hostname and not is_inside(node) and not is_hidden(node) for node in nodes):
         fix = f"open UDP {TUNNEL_PORT} between the nodes, then: flota swarm update --node-tunnels optional"
         text = "tunnels are off, so plain networks are not encrypted between public addresses"
-        yield TUNNELS.problem(SWARM, text, _when_possible(cluster, fix))
-
-
-def _when_possible(cluster: Cluster, fix: str) -> str:
-    """Prefix `fix` with a note to upgrade the managers first, if the cluster's feature level is too low for it.
-
-    Both `--volume-on-loss` and `--node-tunnels` need the level of VOLUME_HOMES.
-    """
-    if features.supports(cluster, features.VOLUME_HOMES):
-        return fix
-    return f"ten minutes after the last manager is upgraded: {fix}"
+        yield TUNNELS.problem(SWARM, text, fix)

@@ -27,11 +27,9 @@ from flota.specs.fixes import offer
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.routing.catalog import Catalog
-from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reverse_proxy import DASHBOARD, PORTS, place_of
 from flota.v1.task_states import is_replica, is_wanted
@@ -145,12 +143,11 @@ async def routes(view: View) -> AsyncFindings:
         if what != DASHBOARD:
             service_id, _, title = what.partition(" ")
             faults.setdefault(service_id, []).append(f"route {title} is left out (503): {why}")
-    outdated = [node for node in ready if not features.supports(node, features.ROUTERS)]
     # The catalog is expensive to build. Only Traefik labels and single sign-on need it, to look up other objects.
     referring = labelled.keys() | {one.id async for one in each(routed) if _has_router_or_auth(one)}
     catalog = catalog_of(store) if referring else Catalog()
     async for service in each(routed):
-        lines = [*faults.get(service.id, ()), *outdated_nodes(outdated, service.spec)]
+        lines = list(faults.get(service.id, ()))
         if service.id in referring:
             resolved = resolve(service, catalog)
             lines += route_warnings(service, resolved, catalog) + label_warnings(service, resolved, catalog)

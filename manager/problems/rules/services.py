@@ -42,7 +42,6 @@ from flota.specs.services.service_tasks import (
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import is_global, is_only_writer, is_slot_storage, is_written_storage
-from flota.v1 import features
 from flota.v1.listening_ports import SHORT_TIMEOUT, exposed_ports, has_open_target
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
@@ -333,7 +332,7 @@ def _volume_repair(view: View, service: Service, crashed: Task) -> str:
     node = view.store.nodes.get(crashed.node_id)
     mounts = crashed.spec.container.mounts
     volumes = [mount for mount in mounts if mount.type == Mount.TYPE_VOLUME and is_written_storage(mount)]
-    if not volumes or node is None or not features.supports(view.store.cluster, features.MAINTENANCE_TASKS):
+    if not volumes or node is None:
         return ""
     volume = expand(next(filter(is_slot_storage, volumes), volumes[0]).source, crashed, node)
     slot = f"{crashed.service_annotations.name}.{crashed.slot or node_name(node)}"

@@ -3,7 +3,6 @@
 import pytest
 
 from flota.specs.ineffective import clean_service
-from flota.specs.services.worker_features import needed_feature
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.unit.stacks.helpers import stack
 
@@ -98,8 +97,3 @@ def test_the_values_that_dockers_client_passes_on_are_cleaned():
     sent.endpoint.ports.add(published_port=81)
     assert [finding.key for finding in clean_service(sent)] == ["extra_hosts", "ulimits", "ports"]
     assert sent.task == spec(ulimits=ulimits[1:], secrets=[{"file": {"name": "/run/x", "mode": 0o640}}]).task
-
-
-@pytest.mark.parametrize("keys", ["ulimits: {as: -1}", "logging: {options: {tag: '{{.Hostname}}'}}"])
-def test_a_task_avoids_the_workers_that_would_reject_it(keys):
-    assert needed_feature(translated(keys).services[0].task).level == 8

@@ -8,10 +8,8 @@ import pytest
 
 from flota.cli.failures import CommandFailed
 from flota.cli.stack.project import load_stack
-from flota.specs.services.worker_features import needed_feature
 from flota.stacks.model import Stack
 from flota.stacks.orphaned_data import deployed_storage, orphaned_data
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import Mount
 
@@ -87,12 +85,11 @@ def test_a_data_folder_without_a_writer_causes_a_warning() -> None:
     assert "no service writes to it" not in stack_with("./.db:/a:ro, ./.db/b:/b").warnings[0]
 
 
-def test_only_writable_shipped_files_cause_a_warning_and_need_a_newer_worker() -> None:
+def test_only_writable_shipped_files_cause_a_warning() -> None:
     write("a")
     reading, writing = stack_with("./a:/a:ro"), stack_with("./a:/a")
-    assert (reading.warnings, needed_feature(reading.services[0].task)) == ([], None)
+    assert reading.warnings == []
     assert "writes to /a end with the task" in writing.warnings[0]
-    assert needed_feature(writing.services[0].task) == features.SHIPPED_FILES
 
 
 @pytest.mark.parametrize(

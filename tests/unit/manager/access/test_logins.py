@@ -185,14 +185,6 @@ async def test_a_user_gets_only_the_role_of_their_own_groups(team):
     assert team.store.cluster.users["sue"].role == VIEWER
 
 
-async def test_no_login_code_is_created_until_all_managers_support_it(team):
-    request = CreateCodeRequest(token=await team.sign_on(), code_challenge=challenge_of("v"))
-    async with team.changing_cluster() as cluster:
-        cluster.feature_level = 4
-    with pytest.raises(FailedPrecondition, match="a certificate for a user of single sign-on needs"):
-        await team.sessions.CreateCode(request, None)
-
-
 async def test_the_audit_log_tells_how_a_user_has_logged_in(team):
     records = []
 

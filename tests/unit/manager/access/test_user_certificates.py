@@ -174,18 +174,3 @@ async def test_a_caller_needs_no_certificate_to_learn_who_they_are(team):
     assert not (await team.users.GetCaller(GetCallerRequest(), None)).HasField("user")
     set_caller(team.authenticate(certificate))
     assert (await team.users.GetCaller(GetCallerRequest(), None)).user.name == "ann"
-
-
-async def test_nothing_is_granted_that_an_older_manager_would_not_enforce(team):
-    ann = team.authenticate(await team.create("ann"))
-    async with team.changing_cluster() as cluster:
-        cluster.feature_level = 3
-    for call in (
-        lambda: team.create("ci", life={"seconds": DAY}),
-        lambda: team.users.CertifyUser(CertifyUserRequest(name="ann", csr=new_csr()), None),
-        lambda: team.invite("ben"),
-        team.sign_on,
-        lambda: renew(team, ann),
-    ):
-        with pytest.raises(FailedPrecondition, match="on all managers"):
-            await call()

@@ -48,11 +48,10 @@ class SubnetStore:
     def subnets(self) -> dict[str, str]:
         return {one.spec.annotations.name: one.ipam[0].subnet for one in self.store.networks}
 
-    async def join(self, *ranges: str, renumbers: bool = True) -> list[str]:
+    async def join(self, *ranges: str) -> list[str]:
         told = warnings_for_node(parsed(ranges), self.store.cluster, list(self.store.networks), self.store.nodes)
         node = Node(id=f"n{len(self.store.nodes)}")
         node.description.address_ranges.extend(ranges)
-        node.description.engine.version, node.description.renumbers_networks = "1", renumbers
         await self.write(lambda tx: tx.create(node))
         return told
 
@@ -225,14 +224,11 @@ def test_a_new_pool_must_fit_the_tasks_of_the_renumbered_networks() -> None:
     in_swarm(story)
 
 
-def test_fixed_addresses_and_older_workers_prevent_renumbering() -> None:
+def test_fixed_addresses_prevent_renumbering() -> None:
     async def story(swarm: SubnetStore) -> None:
         await swarm.create_service(addresses=["10.0.1.77"])
         with pytest.raises(FlotaError, match=r"service web has the fixed address 10\.0\.1\.77"):
             await swarm.change(address_pools=["10.5.0.0/16"])
-        await swarm.join(renumbers=False)
-        with pytest.raises(FlotaError, match="upgrade or remove n1"):
-            await swarm.change(ingress_subnet="10.5.0.0/24")
 
     in_swarm(story)
 

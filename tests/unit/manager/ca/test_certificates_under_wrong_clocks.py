@@ -25,7 +25,7 @@ BEHIND = datetime.timedelta(minutes=59)
 
 
 def issued(now, former=b"", role=NodeRole.NODE_ROLE_MANAGER):
-    return Signer(ROOT, KEY).sign(create_request()[0], "n1", role, "c1", former=former, now=now, outlasts_clock=True)
+    return Signer(ROOT, KEY).sign(create_request()[0], "n1", role, "c1", former=former, now=now)
 
 
 @pytest.mark.parametrize("ahead", AHEAD)
@@ -80,7 +80,7 @@ def test_roots_are_valid_at_once_under_a_clock_that_is_before_their_usual_start(
         assert is_good(x509.load_pem_x509_certificate(certificate), datetime.datetime.now(datetime.UTC) - BEHIND)
 
 
-def test_a_certificate_for_an_older_release_is_valid_under_a_slow_clock_whenever_its_former_one_starts():
+def test_a_certificate_is_valid_under_a_slow_clock_whenever_its_former_one_starts():
     former = issued(NOW + datetime.timedelta(days=60))
     chain = Signer(ROOT, KEY).sign(create_request()[0], "n1", NodeRole.NODE_ROLE_WORKER, "c1", former=former, now=NOW)
     assert is_good(x509.load_pem_x509_certificate(chain), NOW - BEHIND)

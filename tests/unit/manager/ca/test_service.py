@@ -173,11 +173,9 @@ async def test_a_certificate_states_its_role_to_a_node_that_has_no_store(swarm, 
     assert without_store(chain).role == role
 
 
-@pytest.mark.parametrize("reads_usage_period", [False, True])
-async def test_a_node_of_an_older_release_finds_its_certificates_start_in_not_before(swarm, reads_usage_period):
-    chain = (await swarm.join(reads_usage_period=reads_usage_period)).certificate.certificate_chain
-    certificate = x509.load_pem_x509_certificate(chain)
-    assert (certificate.not_valid_before_utc == lifetime(certificate)[0]) != reads_usage_period
+async def test_a_nodes_certificate_is_valid_before_its_lifetime_starts(swarm):
+    certificate = x509.load_pem_x509_certificate((await swarm.join()).certificate.certificate_chain)
+    assert certificate.not_valid_before_utc < lifetime(certificate)[0]
 
 
 async def test_a_server_certificate_comes_with_the_root_that_verifies_it(swarm):

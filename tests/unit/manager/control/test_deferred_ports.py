@@ -70,12 +70,3 @@ async def test_a_users_own_idle_service_takes_its_ports_at_once(cluster, swarm, 
     await listen(cluster, "dockerd")
     await swarm.create("", "web", f"{text} {PORT}")
     assert is_published(cluster)
-
-
-async def test_no_port_is_deferred_while_an_earlier_release_may_lead(cluster, swarm):
-    await listen(cluster, "dockerd")
-    mixed = copy.deepcopy(cluster.store.cluster)
-    mixed.feature_level = 9
-    await cluster.put(mixed)
-    await migrate(swarm, "stopped: true")
-    assert not cluster.service("web").defers_ports

@@ -7,7 +7,7 @@ from flota.manager.clock import timestamp
 from flota.manager.control.one_offs import create_run_task
 from flota.manager.volumes.backups.series import Series, running_task
 from flota.manager.volumes.placement.maintenance import why_waits
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.v1.control_pb2 import CreateRunTaskRequest
 from flota.v1.ids import new_id
 from flota.v1.specs_pb2 import BackupPlan
@@ -176,16 +176,15 @@ async def test_a_slot_needs_volumes_unless_it_is_part_of_a_services_name(swarm):
 
 @pytest.mark.usefixtures("member")
 @pytest.mark.parametrize(
-    ("text", "error", "words"),
+    ("text", "words"),
     [
-        ("status { state: NODE_STATE_DOWN }", FailedPrecondition, "node w1, which has volume db-2, is down"),
-        ("spec { availability: NODE_AVAILABILITY_PAUSE }", FailedPrecondition, "--availability active w1"),
-        ("description { engine { version: '0.7.0' } }", Unsupported, "0.7.0 on node w1 is too old"),
+        ("status { state: NODE_STATE_DOWN }", "node w1, which has volume db-2, is down"),
+        ("spec { availability: NODE_AVAILABILITY_PAUSE }", "--availability active w1"),
     ],
 )
-async def test_a_node_that_cannot_run_the_command_is_refused(swarm, text, error, words):
+async def test_a_node_that_cannot_run_the_command_is_refused(swarm, text, words):
     await change(swarm, swarm.cluster.node("w1"), text)
-    with pytest.raises(error, match=words):
+    with pytest.raises(FailedPrecondition, match=words):
         await run(swarm)
 
 
@@ -198,19 +197,13 @@ async def test_replicas_that_share_their_only_volume_have_to_stop_first(swarm):
     assert is_maintenance(await run(swarm))
 
 
-async def test_only_a_named_slot_stops_a_starting_task_and_needs_current_managers(swarm):
+async def test_only_a_named_slot_stops_a_starting_task(swarm):
     await swarm.create("", "db", volume("data"))
     await swarm.cluster.add_task("db", 2, "w1", state=STARTING)
     with pytest.raises(FailedPrecondition, match=r"`flota service stop db`, or .* `flota run --volumes db.SLOT"):
         await run(swarm, "db")
     task = await run(swarm, "db.2")
     assert task.one_off.replica_slot == 2
-    await change(swarm, task, "status { state: TASK_STATE_COMPLETE }")
-    await change(swarm, swarm.store.cluster, "feature_level: 9")
-    with pytest.raises(FailedPrecondition, match=r"first run `flota service stop db`$"):
-        await run(swarm, "db")
-    with pytest.raises(FailedPrecondition, match=r"needs flota 0\.8\.0 on all managers"):
-        await run(swarm, "db.2")
 
 
 @pytest.mark.usefixtures("member")

@@ -257,19 +257,11 @@ LAN = """driver { name: "macvlan" options { key: "parent" value: "eth0" } }
 ipam { subnet: "192.168.1.0/24" gateway: "192.168.1.1" range: "192.168.1.64/27" }"""
 
 
-async def test_a_macvlan_network_needs_feature_level_3_and_is_not_encrypted(cluster: ControlPlane) -> None:
+async def test_a_macvlan_network_is_not_encrypted(cluster: ControlPlane) -> None:
     stored = cluster.store.cluster
     assert stored is not None
     changed = type(stored).FromString(stored.SerializeToString())
     changed.spec.encryption.encrypt_networks = True
-    changed.feature_level = 2
-    await cluster.put(changed)
-    with refused(FailedPrecondition, "a network in the nodes' LAN needs flota 0.1.0 on all managers: …"):
-        await cluster.control.CreateNetwork(CreateNetworkRequest(spec=spec_with(LAN)), None)
-    now = cluster.store.cluster
-    assert now is not None
-    changed = type(now).FromString(now.SerializeToString())
-    changed.feature_level = 3
     await cluster.put(changed)
     network = (await cluster.control.CreateNetwork(CreateNetworkRequest(spec=spec_with(LAN)), None)).network
     assert network.spec.driver.name == "macvlan"

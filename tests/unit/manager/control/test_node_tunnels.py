@@ -2,6 +2,7 @@
 
 import pytest
 
+from flota.base.format_versions import release
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.control_pb2 import UpdateClusterRequest
 from flota.v1.objects_pb2 import Node
@@ -13,15 +14,15 @@ from tests.unit.manager.control.users import copy
 async def test_a_public_node_without_tunnel_support_prevents_requiring_tunnels(cluster, address, is_refused):
     without = copy(cluster.store.cluster)
     without.spec.ClearField("node_tunnels")
-    older = Node(id="older".ljust(25, "0"))
-    older.description.hostname, older.description.data_path_address = "w9", address
-    older.description.engine.version = "0.1.0"
+    keyless = Node(id="keyless".ljust(25, "0"))
+    keyless.description.hostname, keyless.description.data_path_address = "w9", address
+    keyless.description.engine.version = release()
     await cluster.put(without)
-    await cluster.put(older)
+    await cluster.put(keyless)
     request = UpdateClusterRequest(version=cluster.store.cluster.meta.version, spec=without.spec)
     request.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_REQUIRED
     if is_refused:
-        with pytest.raises(FailedPrecondition, match=r"lack WireGuard or run an earlier release: .*w9"):
+        with pytest.raises(FailedPrecondition, match=r"lack WireGuard: .*w9"):
             await cluster.control.UpdateCluster(request, None)
     else:
         await cluster.control.UpdateCluster(request, None)

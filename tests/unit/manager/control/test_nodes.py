@@ -36,15 +36,10 @@ async def update(cluster: ControlPlane, hostname: str, **fields: object) -> Node
     return (await cluster.control.UpdateNode(request, None)).node
 
 
-async def test_a_reservation_needs_a_valid_name_and_feature_level_5(cluster: ControlPlane) -> None:
+async def test_a_reservation_needs_a_valid_name(cluster: ControlPlane) -> None:
     with refused(InvalidArgument, "invalid reserved-for 'a b': allowed are up to 63 letters…"):
         await update(cluster, "m1", reserved_for="a b")
     assert (await update(cluster, "m1", reserved_for="db")).spec.reserved_for == "db"
-    older = copy(cluster.store.cluster)
-    older.feature_level = 4
-    await cluster.put(older)
-    with pytest.raises(FailedPrecondition, match=r"a reserved node needs flota 0.3.0"):
-        await update(cluster, "m1", reserved_for="cache")
 
 
 async def test_responses_include_a_managers_raft_status(cluster: ControlPlane) -> None:

@@ -3,10 +3,9 @@
 import pytest
 
 from flota.manager.operations.rules import check_cluster_spec
-from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.rpc.errors import InvalidArgument
 from flota.specs.rules.images import comes_from
 from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest, UpdateServiceRequest
-from flota.v1.objects_pb2 import Cluster as ClusterObject
 from flota.v1.specs_pb2 import ClusterSpec
 from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.manager.control.specs import create_service, image, refused, replicas, update_service
@@ -48,16 +47,6 @@ async def test_a_long_allowlist_is_truncated_in_the_error(cluster: ControlPlane)
         await create_service(cluster)
     with pytest.raises(InvalidArgument, match=r"r4\.example\.com and 95 more$"):
         await create_service(cluster)
-
-
-async def test_an_allowlist_needs_feature_level_3(cluster: ControlPlane) -> None:
-    stored = cluster.store.cluster
-    assert stored is not None
-    older = ClusterObject.FromString(stored.SerializeToString())
-    older.feature_level = 2
-    await cluster.put(older)
-    with refused(FailedPrecondition, "a list of allowed registries needs flota 0.1.0 on all managers: …"):
-        await allow(cluster, "docker.io")
 
 
 @pytest.mark.parametrize(

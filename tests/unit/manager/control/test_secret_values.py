@@ -1,16 +1,12 @@
 """Generated secrets and secrets in environment variables: validation and required feature level."""
 
-import copy
 import re
 
 import pytest
 
 from flota.cli.failures import BadFlag
-from flota.manager.controllers.git_sync.commits import keeps_plain_variables
-from flota.rpc.errors import FailedPrecondition, InvalidArgument
-from flota.stacks.versions import FROM_VARIABLE
+from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
-from flota.v1.objects_pb2 import Cluster, Node, Secret
 from tests.unit.cli.service_flags import created, updated
 
 
@@ -41,26 +37,6 @@ async def test_a_variable_may_refer_only_to_a_secret_of_its_service(cluster):
     with pytest.raises(InvalidArgument, match=r"variable A 'db': it is not among the service's secrets \(none\)"):
         await create(cluster, '--env=A={{if true}}{{print (secret "db")}}{{end}}')
     await create(cluster, "--secret=source=db,env=A")
-
-
-async def test_generated_secrets_and_secret_variables_need_feature_level_5(cluster):
-    await generate(cluster, "db")
-    older = copy.deepcopy(cluster.store.cluster)
-    older.feature_level = 4
-    await cluster.store.update(lambda tx: tx.update(older))
-    with pytest.raises(FailedPrecondition, match=r"a generated secret needs flota 0.3.0"):
-        await generate(cluster, "a")
-    with pytest.raises(FailedPrecondition, match=r"a secret in a variable needs flota 0.3.0"):
-        await create(cluster, "--secret=source=db,env=A")
-
-
-def test_encrypted_variables_become_secrets_permanently_once_all_nodes_are_upgraded():
-    old, new = (Node(description={"engine": {"version": version}}) for version in ("0.2.0", "0.3.0"))
-    hidden = Secret(spec={"annotations": {"labels": {FROM_VARIABLE: "A"}}})
-    assert keeps_plain_variables(Cluster(feature_level=4), [new], [])
-    assert keeps_plain_variables(Cluster(feature_level=5), [new, old], [Secret()])
-    assert not keeps_plain_variables(Cluster(feature_level=5), [new], [])
-    assert not keeps_plain_variables(Cluster(feature_level=5), [new, old], [hidden])
 
 
 def test_the_secret_flag_adds_rotates_and_removes_its_variable():

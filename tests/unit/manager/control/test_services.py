@@ -16,7 +16,7 @@ from flota.rpc.errors import (
     Unsupported,
 )
 from flota.specs.constraints import KEYS
-from flota.specs.syntax.routes import parse_route, route_text
+from flota.specs.syntax.routes import parse_route
 from flota.specs.syntax.traefik import read_labels
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
@@ -186,7 +186,7 @@ def labelled(rule: str, middlewares: str = "") -> Change:
     return change
 
 
-async def test_routers_can_share_a_host_and_must_be_plain_routes_below_feature_level_4(
+async def test_routers_can_share_a_host(
     cluster: ControlPlane,
 ) -> None:
     await create_service(cluster, "web", labelled("Host(`a.b`)"))
@@ -194,15 +194,6 @@ async def test_routers_can_share_a_host_and_must_be_plain_routes_below_feature_l
     for change in (labelled("Host(`a.b`)"), routed("a.b")):
         with refused(AlreadyExists, "route a.b of service x leads to service web already"):
             await create_service(cluster, "x", change)
-    stored = cluster.store.cluster
-    assert stored is not None
-    older = type(stored).FromString(stored.SerializeToString())
-    older.feature_level = 3
-    await cluster.put(older)
-    await create_service(cluster, "plain", labelled("Host(`c.b`) && PathPrefix(`/api`)"))
-    assert list(map(route_text, cluster.service("plain").spec.routes)) == ["c.b/api,plain"]
-    with refused(FailedPrecondition, "a router of Traefik's labels with a middleware or a finer rule needs flota…"):
-        await create_service(cluster, "x", labelled("Host(`d.b`)", "guard@file"))
 
 
 async def test_a_new_route_warns_of_a_broken_reverse_proxy_and_of_occupied_ports(cluster: ControlPlane) -> None:

@@ -4,14 +4,11 @@ from flota.manager.access.users import Users
 from flota.specs.delegations import removal_effects
 from flota.v1 import control_pb2 as api
 from flota.v1.users_pb2 import RemoveUserRequest
-from tests.unit.manager.control.users import act_as, copy
+from tests.unit.manager.control.users import act_as
 
 
 async def test_removing_a_user_lists_the_detached_tasks_that_keep_running(swarm):
     await swarm.create("", "web", "", "shop")
-    node = copy(swarm.cluster.node("m1"))
-    node.description.engine.version = "0.9.0"
-    await swarm.cluster.put(node)
     tasks = {}
     for user, detach in (("ben", True), ("ben", False), ("ann", True)):
         act_as(swarm, user)

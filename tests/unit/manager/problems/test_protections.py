@@ -17,18 +17,17 @@ from tests.unit.manager.problems.support import found
 CODES = ("protection-volumes", "protection-tunnels")
 
 
-async def change(cluster, level=5, **settings):
+async def change(cluster, **settings):
     changed = copy.deepcopy(cluster.store.cluster)
-    changed.feature_level = level
     for name, value in settings.items():
         setattr(changed.spec, name, value)
     await cluster.put(changed)
 
 
-async def upgraded(level=5):
+async def upgraded():
     cluster = ControlPlane()
     await cluster.begin()
-    await change(cluster, level, volume_on_loss=0, node_tunnels=0)
+    await change(cluster, volume_on_loss=0, node_tunnels=0)
     return cluster
 
 
@@ -53,11 +52,6 @@ async def test_an_unset_volume_on_loss_policy_is_reported_while_a_service_depend
     assert problem.text.endswith("one: db")
     await change(cluster, volume_on_loss=choice)
     assert not await listed(cluster)
-
-
-async def test_the_fix_says_when_the_managers_do_not_accept_it_yet():
-    (problem,) = await listed(await upgraded(level=3))
-    assert problem.fix.startswith("ten minutes after the last manager is upgraded: flota swarm update")
 
 
 async def test_tunnels_are_a_problem_only_between_public_addresses():

@@ -429,16 +429,16 @@ def test_a_wait_warns_of_programs_that_were_killed_during_it(code: int, error: s
 
 
 @pytest.mark.parametrize(
-    ("ports", "worker", "monitor", "closed"),
+    ("ports", "has_node", "monitor", "closed"),
     [
-        ([81, 82], "0.4.0", 5, []),
-        ([81], "0.4.0", 5, ["82"]),
-        ([], "0.4.0", 5, ["81"]),
-        ([], "0.3.0", 5, []),
-        ([], "0.4.0", 0, []),
+        ([81, 82], True, 5, []),
+        ([81], True, 5, ["82"]),
+        ([], True, 5, ["81"]),
+        ([], False, 5, []),
+        ([], True, 0, []),
     ],
 )
-def test_a_wait_warns_of_closed_ports(ports: list[int], worker: str, monitor: int, closed: list[str]) -> None:
+def test_a_wait_warns_of_closed_ports(ports: list[int], has_node: bool, monitor: int, closed: list[str]) -> None:
     web = service(1)
     web.spec.update.monitor.seconds = monitor
     web.spec.endpoint.ports.add(target_port=81)
@@ -447,7 +447,7 @@ def test_a_wait_warns_of_closed_ports(ports: list[int], worker: str, monitor: in
     web.spec.routes.add(redirect="https://example.com")
     running = Tasks(web)(1)
     running.status.container.pid, running.status.container.listening_ports[:] = 7, ports
-    convergence = watch(web, running, nodes={"n1": Node(id="n1", description={"engine": {"version": worker}})})
+    convergence = watch(web, running, nodes={"n1": Node(id="n1")} if has_node else {})
     convergence.progress(0.0)
     convergence.progress(5.0)
     assert [text.partition(";")[0].split()[-1] for text in convergence.warnings()] == closed

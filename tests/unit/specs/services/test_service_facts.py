@@ -1,6 +1,6 @@
 """What follows from a service's spec and tasks, as tables of situations."""
 
-from flota.specs.services import hooks, replicas, service_tasks, task_images, worker_features
+from flota.specs.services import hooks, replicas, service_tasks, task_images
 from flota.specs.services.health_checks import health_host
 from tests.unit.manager.orchestrator.situations import Situation, check
 
@@ -96,27 +96,6 @@ def test_a_slot_is_given_up_when_its_policy_allows_no_restart():
     """
     check(
         table, lambda case: ", ".join(f"{task.id} is given up" for task in service_tasks.given_up(case.web, case.tasks))
-    )
-
-
-def test_a_setting_that_older_workers_lack_needs_a_feature():
-    table = """
-        # Hooks need a worker that supports them.
-        task=pre-start-step  | needs a feature
-        task=post-start-hook | needs a feature
-        task=pre-stop-hook   | needs a feature
-
-        # Writable image mounts and HTTP or TCP checks need a feature too. Volumes and command checks do not.
-        task=writable-image-mount | needs a feature
-        task=http-check           | needs a feature
-        task=tcp-check            | needs a feature
-        task=volume,health-check  | runs on any worker
-    """
-    check(
-        table,
-        lambda case: (
-            "needs a feature" if worker_features.needed_feature(case.task.spec) is not None else "runs on any worker"
-        ),
     )
 
 

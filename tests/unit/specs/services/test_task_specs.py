@@ -8,8 +8,6 @@ from flota.specs.services.image_names import local_references
 from flota.specs.services.task_images import images_of
 from flota.specs.services.task_names import BadTaskName, TaskResolver
 from flota.specs.services.task_templates import has_former_slice
-from flota.specs.services.worker_features import needed_feature
-from flota.v1 import features
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 
@@ -32,11 +30,6 @@ def test_only_the_variants_of_the_current_image_are_needed():
 def test_only_a_service_task_without_a_kind_has_the_former_slice():
     assert has_former_slice(Task(service_id="s"))
     assert not has_former_slice(Task())
-
-
-@pytest.mark.parametrize("hook", ["pre_start", "post_start", "pre_stop"])
-def test_each_hook_needs_a_worker_that_runs_hooks(hook):
-    assert needed_feature(TaskSpec(container={hook: [{"command": ["true"]}]})) == features.HOOKS
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from flota.v1.types_pb2 import NodeState
         (NodeState.NODE_STATE_DOWN, "10.0.0.1", False),
     ],
 )
-async def test_validation_waits_until_nodes_answer_the_challenge_consistently(monkeypatch, state, address, is_awaited):
-    answers = ["404", "right", "right", "404", *["right"] * client_process._IN_A_ROW]
+async def test_validation_waits_until_nodes_answer_the_challenge(monkeypatch, state, address, is_awaited):
+    answers = ["404", "", "right"]
 
     async def ask(address, host, path):
         return answers.pop(0)

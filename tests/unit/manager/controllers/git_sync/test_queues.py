@@ -112,11 +112,11 @@ def test_errors_and_failures_stay_visible_while_a_commit_waits_to_build():
     assert state_of(failed) == ("waiting", f"{WAITING[1]}; commit c0 failed: bad")
 
 
-def node(name, memory=8 * GIB, architecture="x86_64", version="0.3.0", drained=False, pressures=(), reserved_for=""):
+def node(name, memory=8 * GIB, architecture="x86_64", drained=False, pressures=(), reserved_for=""):
     made = Node(id=name, role=NodeRole.NODE_ROLE_MANAGER if name[0] == "m" else NodeRole.NODE_ROLE_WORKER)
     made.status.state = NodeState.NODE_STATE_READY
     made.spec.availability = NodeAvailability.Value(f"NODE_AVAILABILITY_{'DRAIN' if drained else 'ACTIVE'}")
-    made.description.platform.architecture, made.description.engine.version = architecture, version
+    made.description.platform.architecture = architecture
     made.spec.reserved_for = reserved_for
     made.description.pressures.extend(pressures)
     info = NodeInfo(made)
@@ -133,7 +133,7 @@ def node(name, memory=8 * GIB, architecture="x86_64", version="0.3.0", drained=F
         ([node("m1"), node("w1", GIB // 2)], "m1"),
         ([node("m1", drained=True), node("w1", GIB // 2)], "w1"),
         ([node("m1", drained=True), node("w1", drained=True)], "m1"),
-        ([node("m1"), node("w1", architecture="aarch64"), node("w2", version="0.2.0")], "m1"),
+        ([node("m1"), node("w1", architecture="aarch64")], "m1"),
         ([node("m1", 1 << 20), node("w1", pressures=[NodePressure.NODE_PRESSURE_DISK])], None),
     ],
 )
@@ -143,7 +143,7 @@ def test_a_build_goes_to_a_node_with_free_capacity_and_avoids_the_leader(nodes, 
 
 
 def test_a_build_for_another_architecture_goes_to_a_node_that_has_it_and_can_build():
-    nodes = [node("m1"), node("w1", architecture="aarch64", version="0.2.0"), node("w2", architecture="aarch64")]
+    nodes = [node("m1"), node("w1", architecture="aarch64", reserved_for="db"), node("w2", architecture="aarch64")]
     assert choose(nodes, nodes[0], "shop", {}, "arm64").id == "w2"
     assert choose(nodes[:2], nodes[0], "shop", {}, "arm64") is None
 
