@@ -11,7 +11,6 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import TypeVar
 from weakref import WeakValueDictionary
@@ -82,6 +81,34 @@ class BuildSpec:
             raise Unsupported(f"invalid BUILDKIT_SYNTAX {syntax!r}: only docker/dockerfile is supported")
         tags = tuple(dict.fromkeys(name_of(reference) for reference in options.references))
         return cls(options, tags, _settings(options))
+
+
+class _FullDiskRetry:
+    """Frees space for one build."""
+
+    def __init__(self, images: ImageStore, client: Client) -> None:
+        self._images = images
+        self._client = client
+        # A build that fills a disk with enough space is at fault itself, and must not cost a rollback its image.
+        self._had_space = True
+
+    async def prepare(self) -> None:
+        """Free space before the build begins."""
+        await self._images.free_up_space(for_build=True)
+        self._had_space = not await self._images.is_short_of_space()
+
+    async def __call__(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run `work`. If the disk is full, free space and retry, for as long as there is something to remove."""
+        retries = 0
+        while True:
+            try:
+                return await work()
+            except (OSError, ResourceExhausted) as error:
+                is_full = not isinstance(error, OSError) or error.errno in FULL
+                if not is_full or not await self._images.free_space(retries, keeps_revisions=self._had_space):
+                    raise
+            await self._client.say(_DISK_WAS_FULL)
+            retries += 1
 
 
 def _settings(options: BuildImageRequest.Options) -> ContainerSpec:
@@ -201,29 +228,17 @@ class Builder:
         build = Build(
             place, client, layers, self._runtime, self._networks, self._mounts, self._images.free_up_space, group
         )
-        sent = contexts.Contexts(client, place, self._largest, partial(self._retry_if_disk_full, client), self._mounts)
+        retry = _FullDiskRetry(self._images, client)
+        sent = contexts.Contexts(client, place, self._largest, retry, self._mounts)
         try:
             with as_api_errors():
-                await self._images.free_up_space(for_build=True)
-                await self._retry_if_disk_full(client, lambda: in_thread(_make_place, place))
-                return await self._execute(spec, build, sent)
+                await retry.prepare()
+                await retry(lambda: in_thread(_make_place, place))
+                return await self._execute(spec, build, sent, retry)
         finally:
             await to_the_end(_end(build, sent))
 
-    async def _retry_if_disk_full(self, client: Client, work: Callable[[], Awaitable[T]]) -> T:
-        """Run `work`. If the disk is full, free space and retry, for as long as there is something to remove."""
-        retries = 0
-        while True:
-            try:
-                return await work()
-            except (OSError, ResourceExhausted) as error:
-                is_full = not isinstance(error, OSError) or error.errno in FULL
-                if not is_full or not await self._images.free_space(retries):
-                    raise
-            await client.say(_DISK_WAS_FULL)
-            retries += 1
-
-    async def _execute(self, spec: BuildSpec, build: Build, sent: contexts.Contexts) -> Image:
+    async def _execute(self, spec: BuildSpec, build: Build, sent: contexts.Contexts, retry: _FullDiskRetry) -> Image:
         options, client, here = spec.options, build.client, MachinePlatform.here()
         await sent.open()
         text = await in_thread(contexts.take_dockerfile, options, sent.directories[contexts.MAIN])
@@ -240,12 +255,12 @@ class Builder:
         await executor.request_known_files()
         try:
             # A retry does not repeat finished steps.
-            draft = await self._retry_if_disk_full(client, lambda: executor.result(stages.target))
+            draft = await retry(lambda: executor.result(stages.target))
         except DockerfileError as error:
             raise _failure(error) from None
         await client.say(f"{executor.prefix(stages.target)}COMMIT")
         configuration = draft.encode(options.labels)
-        image = await self._retry_if_disk_full(client, lambda: self._images.store_built(configuration, spec.names))
+        image = await retry(lambda: self._images.store_built(configuration, spec.names))
         await client.say(image.id.removeprefix("sha256:"))
         return image
 

@@ -289,11 +289,15 @@ class ImageReferences:
         if for_build:
             sizes = (index.layers[step.layer].size for step in index.steps.values())
             self._largest_step = max(self._largest_step, max(sizes, default=0))
-        # Add 10 % for other writes in the meantime.
-        expected = self._largest_step * _COPIES * 11 // 10 if for_build else 0
+        expected = _space_for(self._largest_step) if for_build else 0
         if (await asyncio.to_thread(self._disk, expected)).surplus(rules):
             await self.collect(rules, expected=expected)
             await self._layers.until_deleted()
+
+    async def is_short_of_space(self, rules: Rules) -> bool:
+        """Whether disk usage is above the high threshold, or a build like the earlier ones would not fit."""
+        expected = _space_for(gc_policy.largest_built_step(self._index.catalogue.index))
+        return bool((await asyncio.to_thread(self._disk, expected)).surplus(rules))
 
     async def collect(self, rules: Rules, *, urgent: bool = False, expected: int = 0) -> list[str]:
         """Remove what the policy selects under `rules`, and return the image IDs, step keys and mount names.
@@ -379,6 +383,11 @@ class ImageReferences:
             file_system.f_blocks * file_system.f_frsize,
             expected,
         )
+
+
+def _space_for(step: int) -> int:
+    """Return the bytes that a build step of this size needs, with 10 % for other writes in the meantime."""
+    return step * _COPIES * 11 // 10
 
 
 def _references(image_id: str, record: ImageRecord) -> set[str]:

@@ -170,6 +170,13 @@ def freed(index: Index, image_ids: Sequence[str], keys: Sequence[str] = ()) -> i
     return sum(layer.size for chain_id, layer in index.layers.items() if chain_id not in left)
 
 
+def largest_built_step(index: Index) -> int:
+    """Return the size of the largest layer that a single built image has added. Failed builds do not count."""
+    users = Counter(layer for image in index.images.values() for layer in image.layers)
+    built = (image for image_id, image in index.images.items() if image.built or not image.is_from_registry(image_id))
+    return max((index.layers[layer].size for image in built for layer in image.layers if users[layer] == 1), default=0)
+
+
 def is_removable(image: ImageRecord) -> bool:
     """Whether the image may be removed automatically once it is unused."""
     return bool(image.pulled or image.built or not image.tags) and not image.removed

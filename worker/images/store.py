@@ -367,7 +367,11 @@ class ImageStore:
         """Collect if disk usage is above the high threshold or, with `for_build`, if a build step might not fit."""
         await self._references.free_up_space(self._rules, for_build=for_build)
 
-    async def free_space(self, retries: int = 0) -> bool:
+    async def is_short_of_space(self) -> bool:
+        """Whether disk usage is above the high threshold, or a build like the earlier ones would not fit."""
+        return await self._references.is_short_of_space(self._rules)
+
+    async def free_space(self, retries: int = 0, *, keeps_revisions: bool = False) -> bool:
         """Free space after a build or pull has failed on a full disk, and return whether to retry it.
 
         The first call removes all that no rollback would miss. If that is not enough, the images of old revisions give
@@ -376,6 +380,8 @@ class ImageStore:
         async with self._freeing:
             if not retries and await self._remove_replaceable():
                 return True
+            if keeps_revisions:
+                return False
             # With `--image-disk 0` images are never removed for space.
             if not self._rules.high or not await self._references.remove_oldest(self._rules, 2 ** max(retries - 1, 0)):
                 return False

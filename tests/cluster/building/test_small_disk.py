@@ -145,8 +145,19 @@ def test_the_oldest_revisions_give_way_to_new_builds_but_never_the_last_two(smal
 def test_no_revision_gives_way_unless_the_managers_have_recorded_that(small: Node) -> None:
     revisions = Revisions(small)
     revisions.is_reachable = False
-    for _ in range(3):
+    while not small.run(small.images.is_short_of_space()):
         revisions.deploy()
+    assert len(revisions.built) > 2
     with pytest.raises(ResourceExhausted):
         revisions.deploy(30_000_000)
     assert revisions.kept() == revisions.built
+
+
+def test_a_build_that_fills_a_disk_with_enough_space_fails_alone(small: Node) -> None:
+    revisions = Revisions(small)
+    for _ in range(4):
+        revisions.deploy(100_000)
+    for _ in range(2):
+        with pytest.raises(ResourceExhausted):
+            small.build("FROM busybox\nRUN head -c 3000000 /dev/urandom >first\nRUN cat /dev/zero >big")
+    assert (revisions.kept(), revisions.removed) == (revisions.built, [])
