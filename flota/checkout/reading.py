@@ -3,6 +3,7 @@
 import copy
 import json
 import os
+import re
 import secrets
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -16,6 +17,7 @@ from flota.checkout.builds import COMMIT, build_all, supplied_builds
 from flota.checkout.exposed_values import exposed_values
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
+from flota.checkout.reached_services import marking, remove_marked
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
 from flota.client.session import Session
@@ -28,7 +30,7 @@ from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.files import read_text, reading_through
 from flota.stacks.compose.interpolation import unset_except, unset_warning
 from flota.stacks.compose.loading import Source, load
-from flota.stacks.compose.tree import Place
+from flota.stacks.compose.tree import Map, Place
 from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES
 from flota.stacks.encrypted_variables import encrypted_variables, hide_variables
 from flota.stacks.errors import ComposeError, one_line
@@ -44,6 +46,7 @@ from flota.v1.types_pb2 import Mount
 _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED)
 # The maximum number of unset variables that an error lists.
 _MAX_NAMED = 8
+_ALTERNATIVE = re.compile(r"\$\{\w+:?\+")
 _BUILD_FAILED = "the build failed: "
 _PLAIN_VARIABLES = "viewers can read the variables from encrypted files until a commit after all nodes are upgraded"
 
@@ -138,9 +141,15 @@ def _load_accepted(request: ReadCommitRequest, checkout: Checkout, output: Build
     # is random, because a value of hers that equals it would seem to have no effect.
     word, hers = f"unset{secrets.token_hex(8)}", _variables(request, output, {})
     placeholders = {name: f"/{word}" if value.startswith("/") else word for name, value in hers.items()}
-    for defaults in ({}, placeholders):
+    with suppress(ComposeError, ClientError, GitError):
+        return _load(earlier, checkout, output, ReadCommitResponse())
+    # `${NAME:+text}` gives the same text for a placeholder as for her value.
+    for reaches in (lambda text: bool(_ALTERNATIVE.search(text)), lambda text: True):
         with suppress(ComposeError, ClientError, GitError):
-            return _load(earlier, checkout, output, ReadCommitResponse(), defaults)
+            new = hers.keys() - _variables(earlier, output, {}).keys()
+            stack = _load(earlier, checkout, output, ReadCommitResponse(), placeholders, marking(new, reaches))
+            remove_marked(stack)
+            return stack
     return None
 
 
@@ -205,6 +214,7 @@ def _load(
     output: BuildOutput,
     answer: ReadCommitResponse,
     defaults: Mapping[str, str] | None = None,
+    prepare: Callable[[Map], None] | None = None,
 ) -> Stack:
     encrypted: set[str] = set()
 
@@ -228,7 +238,7 @@ def _load(
     )
     with reading_through(lambda path: str(checkout.inside(path)), opened):
         try:
-            sources = [Source(path, read_text(path)) for path in paths]
+            sources = [Source(path, read_text(path), prepare) for path in paths]
             known = {**(defaults or {}), COMMIT: checkout.commit, **variables}
             project = load(sources, folder, known, name=request.name, additions=additions)
             answer.unset_variables.update(

@@ -282,6 +282,48 @@ async def test_any_change_counts_as_hers_if_the_commit_cannot_be_read_without_he
         assert "are from ann, and user ann is operator: a bind mount" in world.status.failure
 
 
+def with_proxy(keys, image):
+    return f"services: {{web: {{image: 'app:1', {keys}}}, proxy: {{image: '{image}', {MOUNT}}}}}"
+
+
+@pytest.mark.parametrize(
+    ("variable", "keys"),
+    [
+        ("X=8080", "ports: ['${X:?}:80']"),
+        ("X=2", "deploy: {replicas: '${X:?}'}"),
+        ("X=start-first", "deploy: {update_config: {order: '${X:?}'}}"),
+        ("X=true", "read_only: '${X:?}'"),
+    ],
+)
+@on_virtual_time
+async def test_her_required_value_does_not_stop_commits_to_other_services(team, variable, keys):
+    async with team() as world:
+        await world.follow_with("A=1", with_proxy("", "proxy:1"))
+        await world.store_file("shop_env", variable)
+        await world.push(with_proxy(keys, "proxy:2"))
+        assert world.state[0] == "synced", world.status.failure
+        assert world.service("shop_proxy").spec.task.container.image.startswith("proxy:2")
+
+
+@pytest.mark.parametrize(
+    "services",
+    [
+        "web: {image: 'app:1', ports: ['${PORT:?}:80'], volumes: ['${DIR:-./a}:/srv']}",
+        f"base: {{image: 'app:1', ports: ['${{PORT:?}}:80'], profiles: [x]}}, "
+        f"web: {{extends: base, {MOUNT}, profiles: !reset []}}",
+        "web: {image: 'app:1', environment: {A: '${PORT:?}'}, volumes: ['${DIR:+/etc:}/srv']}",
+    ],
+    ids=["beside a port", "through extends", "as an alternative"],
+)
+@on_virtual_time
+async def test_her_required_value_gives_her_no_host_access(team, services):
+    async with team() as world:
+        await world.follow_with("A=1", web(""))
+        await world.store_file("shop_env", "PORT=8080\nDIR=/etc")
+        await world.push(f"services: {{{services}}}")
+        assert "are from ann, and user ann is operator: a bind mount" in world.status.failure
+
+
 @on_virtual_time
 async def test_she_cannot_bring_an_earlier_version_of_the_variables_back(team):
     async with team() as world:
