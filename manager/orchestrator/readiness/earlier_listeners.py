@@ -20,9 +20,12 @@ def earlier_listeners(service: Service, task: Task, tasks: Collection[Task]) -> 
         return None
     # Nodes do not report a UDP port once it is unpublished.
     ports = [port for port in found.ports if port < UDP or port in exposed_ports(task)]
-    # Release 0.9.0 has also stored ephemeral ports.
-    ports = sorted(lasting_ports(ports))
-    return EarlierListeners(ports=ports, spec_version=found.spec_version) if ports else None
+    if not found.has_shared_ports:
+        ports = [port for port in ports if port not in EPHEMERAL_PORTS]
+    if not ports:
+        return None
+    has_shared_ports = any(port in EPHEMERAL_PORTS for port in ports)
+    return EarlierListeners(ports=ports, spec_version=found.spec_version, has_shared_ports=has_shared_ports)
 
 
 def _last_listeners(service: Service, task: Task, tasks: Collection[Task]) -> EarlierListeners | None:
@@ -31,12 +34,12 @@ def _last_listeners(service: Service, task: Task, tasks: Collection[Task]) -> Ea
     oldest_first = sorted(tasks, key=slot_order)
     own = _of_version(task.spec, oldest_first)
     # A port of only some replicas may be a debugger's, which a restart closes.
-    if _has_listened_in_each_slot(own) and (listeners := _listeners(own)):
+    if _has_listened_in_each_slot(own) and (listeners := _listeners(own, tasks)):
         return listeners
     if listeners := _handed_on(own, tasks):
         return listeners
     previous = _of_previous_version(service, task, oldest_first)
-    return _listeners(previous) or _handed_on(previous, tasks)
+    return _listeners(previous, tasks) or _handed_on(previous, tasks)
 
 
 def listeners_to_store(service: Service, task: Task, tasks: Collection[Task]) -> EarlierListeners | None:
@@ -69,16 +72,24 @@ def _of_earlier_versions(service: Service, task: Task, tasks: Collection[Task]) 
     if not previous:
         return EarlierListeners()
     last = previous[-1]
-    found = _listeners(previous) if _has_listened_in_each_slot(previous) else None
+    found = _listeners(previous, tasks) if _has_listened_in_each_slot(previous) else None
     common = set(tcp_ports(found.ports)) - exposed_ports(last) if found is not None else set()
     dropped = dropped_ports(last, previous, tasks)
     version = last.earlier_listeners.of_earlier_versions.spec_version if dropped else last.spec_version
     return EarlierListeners(ports=sorted(common | dropped), spec_version=version)
 
 
-def lasting_ports(ports: Collection[int]) -> set[int]:
-    """Return the ports that the kernel cannot have chosen at random."""
-    return {port for port in ports if port not in EPHEMERAL_PORTS}
+def lasting_ports(replicas: Sequence[Task], tasks: Collection[Task]) -> set[int]:
+    """Return the ports that the replicas have in common, without those that the kernel may have chosen at random.
+
+    A second replica or version does not get the same ephemeral port by chance.
+    """
+    common = set.intersection(*map(_open_ports, replicas))
+    if len({place_of(task) for task in replicas}) > 1:
+        return common
+    others = (task for task in tasks if task.spec_version != replicas[0].spec_version)
+    shared = set[int]().union(*map(_open_ports, others))
+    return {port for port in common if port not in EPHEMERAL_PORTS or port in shared}
 
 
 def _open_ports(task: Task) -> set[int]:
@@ -110,14 +121,16 @@ def _has_listened_in_each_slot(version: Sequence[Task]) -> bool:
     return started <= {place_of(task) for task in version if _open_ports(task)}
 
 
-def _listeners(version: Sequence[Task]) -> EarlierListeners | None:
+def _listeners(version: Sequence[Task], tasks: Collection[Task]) -> EarlierListeners | None:
     """Return the lasting ports that the last listening task of each slot had in common with the others."""
     listening = [task for task in version if _open_ports(task)]
     if not listening:
         return None
     last_of_each_slot = {place_of(task): task for task in listening}
-    common = lasting_ports(set.intersection(*map(_open_ports, last_of_each_slot.values())))
-    return EarlierListeners(ports=sorted(common), spec_version=listening[-1].spec_version) if common else None
+    common = lasting_ports(list(last_of_each_slot.values()), tasks)
+    if not common:
+        return None
+    return EarlierListeners(ports=sorted(common), spec_version=listening[-1].spec_version, has_shared_ports=True)
 
 
 def _handed_on(version: Sequence[Task], tasks: Collection[Task]) -> EarlierListeners | None:

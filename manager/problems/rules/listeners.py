@@ -29,7 +29,8 @@ NOT_LISTENING = Code(
     WARNING,
     meaning="No task of a service listens on any port, although its previous version did, or all earlier replicas of "
     "the same version. Sockets that [clients cannot reach](services.md#sockets-that-count) do not count, nor do "
-    "earlier ports between 32768 and 60999, which the kernel may have chosen. The problem "
+    "earlier ports between 32768 and 60999, which the kernel may have chosen, unless two replicas or two versions "
+    "have shared them. The problem "
     "ends when a task listens, or when you set `--wait-for-ports`. It is only advice if the tasks listen, but none of "
     "them on an unpublished port that all replicas of an earlier version had. That advice appears after a minute, and "
     "lasts until the port returns or you set `--wait-for-ports`.",
@@ -95,13 +96,15 @@ def _on_other_ports(view: View, service: Service, live: Sequence[Task], tasks: S
     if not any(_has_had_time(task, view.now) for task in live):
         yield NOT_LISTENING.undecided(service, part="moved")
         return
-    open_ports = [reported_ports(task.status.container) for task in live if _listens(task)]
-    name, common = service.spec.annotations.name, lasting_ports(set.intersection(*open_ports))
-    text = f"service {name} listens on {ports_text(common or open_ports[0])}, and no longer on {ports_text(dropped)}"
+    name = service.spec.annotations.name
+    listening = list(filter(_listens, live))
+    common = lasting_ports(listening, tasks)
+    shown = common or reported_ports(listening[0].status.container)
+    text = f"service {name} listens on {ports_text(shown)}, and no longer on {ports_text(dropped)}"
     earlier = newest.earlier_listeners.of_earlier_versions
     way_back = _way_back(view, service, _spec_of(view, service, earlier, tasks))
     # A list would make a passive replica unready.
-    value = ports_text(common) if len(open_ports) == len(live) else NONE
+    value = ports_text(common) if len(listening) == len(live) else NONE
     fix = way_back + f"; if that is intended: {_setting(service, value)}"
     yield NOT_LISTENING.problem(service, text, fix, part="moved", severity=ADVICE)
 

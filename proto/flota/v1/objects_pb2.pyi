@@ -2272,6 +2272,9 @@ class EarlierListeners(_message.Message):
     PORTS_FIELD_NUMBER: _builtins.int
     SPEC_VERSION_FIELD_NUMBER: _builtins.int
     OF_EARLIER_VERSIONS_FIELD_NUMBER: _builtins.int
+    HAS_SHARED_PORTS_FIELD_NUMBER: _builtins.int
+    has_shared_ports: _builtins.bool
+    """Two replicas or versions have shared each ephemeral port in `ports`. Otherwise such a port does not count."""
     @_builtins.property
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The ports that they had in common, numbered as in listening_ports.py."""
@@ -2288,10 +2291,11 @@ class EarlierListeners(_message.Message):
         ports: _abc.Iterable[_builtins.int] | None = ...,
         spec_version: _types_pb2.Version | None = ...,
         of_earlier_versions: Global___EarlierListeners | None = ...,
+        has_shared_ports: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["of_earlier_versions", b"of_earlier_versions", "spec_version", b"spec_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["of_earlier_versions", b"of_earlier_versions", "ports", b"ports", "spec_version", b"spec_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_shared_ports", b"has_shared_ports", "of_earlier_versions", b"of_earlier_versions", "ports", b"ports", "spec_version", b"spec_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,7 +24,8 @@ def task(version, slot=1, ports=(), **fields):
         pytest.param([[40001], [40002]], task(2), None, id="random ports"),
         pytest.param([[80, 40001]], task(2), [80], id="a single replica's high port may be random"),
         pytest.param([[50051]], task(2), None, id="even if it has no other"),
-        pytest.param([[50051], [50051]], task(2), None, id="or if all replicas have it"),
+        pytest.param([[50051], [50051]], task(2), [50051], id="two replicas do not share a port by chance"),
+        pytest.param([[50051], []], task(2), None, id="a passive replica shares no port"),
         pytest.param([[UDP + 53]], task(2, target_ports={"udp 53": 53}), [UDP + 53], id="a published UDP port"),
         pytest.param([[UDP + 53]], task(2), None, id="which the update unpublishes"),
     ],
@@ -39,3 +40,15 @@ def test_an_ephemeral_port_that_an_earlier_release_has_stored_does_not_count(sto
     idle = task(2, earlier_listeners={"ports": stored, "spec_version": {"index": 1}})
     found = earlier_listeners(Service(), idle, [idle])
     assert (found and list(found.ports)) == expected
+
+
+@pytest.mark.parametrize(("first", "expected"), [([50051], [50051]), ([45123], None)])
+def test_an_ephemeral_port_counts_if_two_versions_have_shared_it(first, expected):
+    found = earlier_listeners(Service(), task(3), [task(1, ports=first), task(2, ports=[50051])])
+    assert (found and list(found.ports)) == expected
+
+
+def test_a_shared_ephemeral_port_outlasts_the_task_history():
+    stored = earlier_listeners(Service(), task(2), [task(1, slot, [50051]) for slot in (1, 2)])
+    hung = task(2, earlier_listeners=stored)
+    assert earlier_listeners(Service(), hung, [hung]).ports == [50051]
