@@ -1,6 +1,5 @@
 """Describes the state of a stack that follows a git repository, for lists, events, metrics and notifications. Pure."""
 
-from flota.specs.fixes import Fix, offer
 from flota.specs.stack_releases import state_name
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
 
@@ -63,11 +62,6 @@ def secrets_of(spec: FollowSpec) -> list[str]:
     """Return the names of the secrets that the spec refers to."""
     names = (spec.git_secret, spec.age_secret, spec.webhook_secret, spec.registry_secret, spec.variables_secret)
     return [name for name in names if name]
-
-
-def sync_remedy(stack: str) -> Fix:
-    """Return the end of a remedy that needs `stack sync`: what the command costs, and the command."""
-    return "which overwrites rollbacks and other changes by hand: " + offer(f"flota stack sync {stack}")
 
 
 def short(commit: str) -> str:

@@ -8,6 +8,7 @@ from enum import Enum
 from typing import TypeAlias
 
 from flota.specs.fixes import Fix, offer
+from flota.v1.following_pb2 import FollowStatus
 from flota.v1.stack_pb2 import Release
 
 State: TypeAlias = "Release.State.ValueType"
@@ -86,16 +87,30 @@ def way_back(stack: str) -> Fix:
     return "to go back: " + offer(f"flota stack abort {stack}")
 
 
-def ways_out(stack: str, refuses_promotion: bool = False) -> list[Fix]:
-    """Return the way on and the way back from a release that is held."""
-    if refuses_promotion:
-        return [Fix("to go on: remove the cause"), way_back(stack)]
+def sync_remedy(stack: str) -> Fix:
+    """Return the end of a remedy that needs `stack sync`: what the command costs, and the command."""
+    return "which overwrites rollbacks and other changes by hand: " + offer(f"flota stack sync {stack}")
+
+
+def ways_out(stack: str) -> list[Fix]:
+    """Return the way on and the way back from a release whose update is paused."""
     return ["to go on, which stops old tasks: " + offer(f"flota stack promote {stack}"), way_back(stack)]
 
 
-def ways_out_of_failed_job(stack: str) -> list[Fix]:
+def ways_out_of_failed_job(stack: str, *, is_followed: bool) -> list[Fix]:
     """Return the ways out of a release that a failed job holds. A promotion would not run the job again."""
+    if is_followed:
+        return ["to run the job again, " + sync_remedy(stack), way_back(stack)]
     return [Fix("to run the job again: deploy the stack again"), way_back(stack)]
+
+
+def ways_out_of_hold(stack: str, held: Release | FollowStatus.Run, *, is_followed: bool) -> list[Fix]:
+    """Return the way on and the way back from a release that is held for any reason."""
+    if held.has_failed_job:
+        return ways_out_of_failed_job(stack, is_followed=is_followed)
+    if held.refuses_promotion:
+        return [Fix("to go on: remove the cause"), way_back(stack)]
+    return ways_out(stack)
 
 
 def mix_of(release: Release) -> str:

@@ -8,8 +8,8 @@ from flota.manager.store import Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
 from flota.manager.store.versions import current_version, family_of
 from flota.specs.fixes import Fix
-from flota.specs.git_sync import sync_remedy
 from flota.specs.ownership import STACK
+from flota.specs.stack_releases import sync_remedy
 from flota.specs.versions import (
     File,
     age_order,

@@ -416,8 +416,13 @@ def roll_back_service(
     return _go_back(tx, op, changed, stored, revision)
 
 
-def restore_service(tx: Transaction, op: Operation, id: str, spec: ServiceSpec, version: Version | None) -> Service:
-    """Roll back to `spec` under its old `version`, or a new version if None. Raises like `roll_back_service`."""
+def restore_service(
+    tx: Transaction, op: Operation, id: str, spec: ServiceSpec, version: Version | None, *, is_by_hand: bool
+) -> Service:
+    """Roll back to `spec` under its old `version`, or a new version if None. Raises like `roll_back_service`.
+
+    An automatic rollback keeps the update's failure, because no user has seen it yet.
+    """
     stored = _stored(tx, op, "UpdateService", id)
     check_service(spec)
     changed = Service()
@@ -427,8 +432,9 @@ def restore_service(tx: Transaction, op: Operation, id: str, spec: ServiceSpec, 
     record(tx, changed, "updated", op.now())
     if update_status.is_under_way(changed):
         changed.update_status.message = "rolled back with the release of its stack"
-        changed.update_status.failure = stored.update_status.failure
-        changed.update_status.failed_task_id = stored.update_status.failed_task_id
+        if not is_by_hand:
+            changed.update_status.failure = stored.update_status.failure
+            changed.update_status.failed_task_id = stored.update_status.failed_task_id
         tx.update(changed)
     return changed
 

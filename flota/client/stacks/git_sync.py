@@ -14,7 +14,7 @@ from flota.client.reconnect import until_answered
 from flota.specs.findings import Finding
 from flota.specs.fixes import as_lines
 from flota.specs.git_sync import preparation_of, short, state_of, stored_state_of
-from flota.specs.stack_releases import ways_out
+from flota.specs.stack_releases import ways_out_of_hold
 from flota.v1.following_pb2 import (
     ENV_FILE_VALUES_COMMITTED,
     FollowedStack,
@@ -106,7 +106,7 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if status.run.commit:
             warn_of(status)
         if state == "held" and status.answered >= asked.status.asked:
-            advice = as_lines(ways_out(asked.name, status.run.refuses_promotion))
+            advice = as_lines(ways_out_of_hold(asked.name, status.run, is_followed=True))
             raise NotConverged(multiline([f"stack {asked.name} is held: {problem}", *advice]))
         if status.suspended and not status.run.id:
             return say(f"Stack {asked.name} is suspended: `flota stack resume {asked.name}` deploys its newest commit")

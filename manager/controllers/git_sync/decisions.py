@@ -61,6 +61,7 @@ def reported(status: FollowStatus, run: StackRun) -> FollowStatus:
     changed.run.state = run.release.state if is_shown else Release.STATE_UNSPECIFIED
     changed.run.reason = run.release.reason[:_MAX_TEXT] if is_shown else ""
     changed.run.refuses_promotion = run.release.refuses_promotion
+    changed.run.has_failed_job = run.release.has_failed_job
     return changed
 
 

@@ -24,8 +24,7 @@ from flota.specs.stack_releases import (
     next_state,
     state_name,
     summary,
-    ways_out,
-    ways_out_of_failed_job,
+    ways_out_of_hold,
 )
 from flota.stacks.changes import not_deployed
 from flota.stacks.records import CONVERGED, SUPERSEDED
@@ -114,9 +113,9 @@ def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: str = "") 
     """Put the release on hold and free the deploy lock. With `ends_wait`, the client prints the ways out and exits."""
     lock.release(tx, run)
     run.release.refuses_promotion = not _can_promote(tx, run)
+    run.release.has_failed_job = _has_failed_job(tx, run)
     if ends_wait:
-        ways = ways_out(run.stack, run.release.refuses_promotion)
-        usual_way_on, way_back = as_lines(ways_out_of_failed_job(run.stack) if _has_failed_job(tx, run) else ways)
+        usual_way_on, way_back = as_lines(ways_out_of_hold(run.stack, run.release, is_followed=run.unattended))
         run.failure = run.release.reason
         run.advice[:] = [f"The release is held. {way_on or usual_way_on}", way_back]
     history.set_outcome(tx, run, run.release.reason if run.release.has_failed else f"held: {run.release.reason}")
@@ -131,6 +130,7 @@ def _has_failed_job(tables: ReadTables, run: StackRun) -> bool:
 def _end_hold(tx: Transaction, run: StackRun, now: float) -> None:
     run.failure = run.failed_task_id = run.release.reason = run.release.failed_service_id = ""
     run.release.has_failed = run.release.awaits_promotion = run.release.refuses_promotion = False
+    run.release.has_failed_job = False
     del run.advice[:]
     history.set_outcome(tx, run, "")
     if run.pending_services and lock.clients_lock(tx, run.stack) is None:
@@ -268,6 +268,7 @@ def abort(tx: Transaction, op: Operation, name: str) -> StackRun:
     caller = op.caller_in(tx)
     run.owner.CopyFrom(owner_of(caller))
     run.address, run.failed_task_id = caller.address, ""
+    run.release.is_aborted = True
     run.release.reason = "; ".join(filter(None, [f"aborted by {caller.user or 'root'}", run.release.reason]))
     if rollback.is_possible(tx, run):
         _begin_rollback(tx, run, op.new_id())

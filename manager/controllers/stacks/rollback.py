@@ -51,7 +51,7 @@ def roll_back(tx: Transaction, op: Operation, run: StackRun, member: Release.Mem
             elif not member.before:
                 text = _remove(tx, op, run.release, service)
             else:
-                text = _restore(tx, op, member, service)
+                text = _restore(tx, op, run.release, member, service)
     except Unproven:
         raise
     except (_Left, FlotaError) as reason:
@@ -67,7 +67,7 @@ def roll_back(tx: Transaction, op: Operation, run: StackRun, member: Release.Mem
         run.events.add(text=text)
 
 
-def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Service) -> str:
+def _restore(tx: Transaction, op: Operation, release: Release, member: Release.Member, service: Service) -> str:
     before, written = (members.spec_at(tx, service, version) for version in (member.before, member.version))
     if before is None:
         raise _Left("its earlier spec is no longer kept")
@@ -95,9 +95,11 @@ def _restore(tx: Transaction, op: Operation, member: Release.Member, service: Se
     if gate_status.has_not_passed(service, target):
         raise _Left("a rollback would run the release command or canary of its earlier version")
     if differing_fields(target, before) or target.task.force_update != before.task.force_update:
-        services.restore_service(tx, op, service.id, target, None)
+        services.restore_service(tx, op, service.id, target, None, is_by_hand=release.is_aborted)
     else:
-        services.restore_service(tx, op, service.id, before, Version(index=member.before))
+        services.restore_service(
+            tx, op, service.id, before, Version(index=member.before), is_by_hand=release.is_aborted
+        )
     restored = rotations.reactivate(tx, service.spec, target)
     text = ", with ".join(filter(None, (f"Rolling back service {member.name}", ", ".join(restored))))
     return "; ".join(filter(None, (text, remark, dropped)))

@@ -4,9 +4,10 @@ from flota.manager.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, each_service, whole_swarm
 from flota.specs import stack_releases
 from flota.specs.fixes import Fix, joined, offer
-from flota.specs.git_sync import short, sync_remedy
+from flota.specs.git_sync import short
 from flota.specs.ownership import STACK
 from flota.specs.rollout.updates import is_paused, is_rolled_back, is_rolling_back, is_under_way, ways_out
+from flota.specs.stack_releases import sync_remedy
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import Release
 
@@ -153,7 +154,7 @@ def followed_stacks(view: View) -> Findings:
             yield COMMIT_FAILED.undecided(subject)
         if status.run.state == Release.STATE_HELD:
             text = f"the release of stack {stack.name} is held: {status.run.reason}"
-            fix = joined(stack_releases.ways_out(stack.name, status.run.refuses_promotion))
+            fix = joined(stack_releases.ways_out_of_hold(stack.name, status.run, is_followed=True))
             yield RELEASE_HELD.problem(subject, text, fix, episode=status.run.id)
         if status.unset_variables:
             places = ", ".join(f"{name} ({place})" for name, place in sorted(status.unset_variables.items())[:8])

@@ -66,7 +66,7 @@ def _fix(view: View, job: Service) -> Fix:
     holds_release = stack.release.state == Release.STATE_HELD and stack.release.failed_service_id == job.id
     # A followed stack has the problem release-held.
     if holds_release and view.store.followed_stacks.by_name(stack.name) is None:
-        return joined([offer(f"flota logs {name}"), *ways_out_of_failed_job(stack.name)])
+        return joined([offer(f"flota logs {name}"), *ways_out_of_failed_job(stack.name, is_followed=False)])
     again = "run" if is_scheduled(job) else "update --force"
     return offer(f"flota logs {name}") + "; to run it again: " + offer(f"flota service {again} {name}")
 

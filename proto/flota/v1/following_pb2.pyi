@@ -187,6 +187,7 @@ class FollowStatus(_message.Message):
         STATE_FIELD_NUMBER: _builtins.int
         REASON_FIELD_NUMBER: _builtins.int
         REFUSES_PROMOTION_FIELD_NUMBER: _builtins.int
+        HAS_FAILED_JOB_FIELD_NUMBER: _builtins.int
         id: _builtins.str
         commit: _builtins.str
         revision: _builtins.int
@@ -201,6 +202,7 @@ class FollowStatus(_message.Message):
         reason: _builtins.str
         refuses_promotion: _builtins.bool
         """As in Release."""
+        has_failed_job: _builtins.bool
         @_builtins.property
         def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
         @_builtins.property
@@ -221,10 +223,11 @@ class FollowStatus(_message.Message):
             state: _stack_pb2.Release.State.ValueType = ...,
             reason: _builtins.str = ...,
             refuses_promotion: _builtins.bool = ...,
+            has_failed_job: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "kept", b"kept", "reason", b"reason", "rebuilds", b"rebuilds", "refuses_promotion", b"refuses_promotion", "revision", b"revision", "state", b"state", "undoes_drift", b"undoes_drift"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "has_failed_job", b"has_failed_job", "id", b"id", "kept", b"kept", "reason", b"reason", "rebuilds", b"rebuilds", "refuses_promotion", b"refuses_promotion", "revision", b"revision", "state", b"state", "undoes_drift", b"undoes_drift"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

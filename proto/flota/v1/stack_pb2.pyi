@@ -432,6 +432,8 @@ class Release(_message.Message):
     FAILED_DETACHED_FIELD_NUMBER: _builtins.int
     AWAITS_PROMOTION_FIELD_NUMBER: _builtins.int
     REFUSES_PROMOTION_FIELD_NUMBER: _builtins.int
+    HAS_FAILED_JOB_FIELD_NUMBER: _builtins.int
+    IS_ABORTED_FIELD_NUMBER: _builtins.int
     state: Global___Release.State.ValueType
     on_failure: Global___OnFailure.ValueType
     reason: _builtins.str
@@ -448,6 +450,10 @@ class Release(_message.Message):
     """The release is held before its first change, until a user promotes it. Feature level 6."""
     refuses_promotion: _builtins.bool
     """The release is held, and has nothing that a user could promote. Used only for advice."""
+    has_failed_job: _builtins.bool
+    """The release is held by a job without attempts left, which a promotion would not run again. Used only for advice."""
+    is_aborted: _builtins.bool
+    """A user has asked for the rollback, so the failures that it undoes raise no alarm."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Release.Member]: ...
     def __init__(
@@ -464,10 +470,12 @@ class Release(_message.Message):
         failed_detached: _builtins.bool = ...,
         awaits_promotion: _builtins.bool = ...,
         refuses_promotion: _builtins.bool = ...,
+        has_failed_job: _builtins.bool = ...,
+        is_aborted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_promotion", b"awaits_promotion", "failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "refuses_promotion", b"refuses_promotion", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_promotion", b"awaits_promotion", "failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "has_failed_job", b"has_failed_job", "is_aborted", b"is_aborted", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "refuses_promotion", b"refuses_promotion", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

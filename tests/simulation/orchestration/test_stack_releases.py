@@ -191,6 +191,20 @@ async def test_a_dependency_that_rolled_back_is_not_satisfied():
         assert (world.outcome, world.specs(), world.ran("2")) == ("failed", {"api": "1", "web": "1"}, set())
 
 
+@pytest.mark.parametrize(("failing", "way_on"), [("migrate", "sync"), ("web", "promote")])
+@on_virtual_time
+async def test_a_held_commit_names_the_command_that_tries_again(failing, way_on):
+    def version(migrate, web):
+        after = {"migrate": {"condition": "service_completed_successfully"}}
+        return file(migrate=job(migrate), web=app(web, depends_on=after))
+
+    async with shop() as world:
+        await world.follow(version(1, 1), holds_failures=True)
+        await world.push(version(**{"migrate": 2, "web": 2, failing: "bad"}))
+        [problem] = await found(world.store, world.clock.now(), "release-held")
+        assert problem.commands.lines == [f"flota stack {way_on} shop", "flota stack abort shop"]
+
+
 @on_virtual_time
 async def test_a_failed_job_is_not_run_again_and_its_dependents_keep_their_version():
     after = {"migrate": {"condition": "service_completed_successfully"}}

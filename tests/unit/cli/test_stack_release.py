@@ -8,6 +8,7 @@ from flota.v1.following_pb2 import FollowedStack, FollowSpec, FollowStatus
 from flota.v1.stack_pb2 import Release
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
+from tests.unit.manager.problems.support import found
 
 CONTINUES = "The release continues in the background: flota stack ls shows its state"
 STACK = """
@@ -59,6 +60,16 @@ def test_a_failed_deploy_is_held_until_it_is_aborted(working: Daemon, flota: Flo
     assert images(working) == ["api:1", "web:1"]
     assert flota("stack", "ls").lines[0].split() == ["NAME", "SERVICES"]
     assert "has no unfinished release" in flota("stack", "abort", "shop").err
+
+
+@pytest.mark.parametrize(("on_failure", "alarms"), [("hold", 0), ("rollback", 1)])
+def test_only_an_automatic_rollback_leaves_an_alarm(working: Daemon, flota: Flota, deploy, on_failure, alarms) -> None:
+    assert deploy("api:1", "web:1").status == 0
+    assert deploy("api:1", "crash", "--on-failure", on_failure).status == 1
+    if on_failure == "hold":
+        assert flota("stack", "abort", "shop").status == 0
+    assert images(working) == ["api:1", "web:1"]
+    assert len(working.run(found(working.cluster.store, working.cluster.clock.now(), "update-failed"))) == alarms
 
 
 def test_a_rollback_skips_a_revision_that_failed(working: Daemon, flota: Flota, deploy) -> None:
