@@ -33,6 +33,8 @@ from flota.v1.route_order import backend_port, resolution_of
 from flota.v1.routes_pb2 import HttpRoute, RouteStep
 from flota.v1.target_ports import routed_port
 
+# Seconds that a task may stay silent, unless its route has a timeout.
+DEFAULT_TIMEOUT = 300
 # A user who cannot log in: no password has this hash.
 _LOCKED_USER = "nobody:$5$nobody$0000000000000000000000000000000000000000000"
 # A challenge's path and answer. They become words of admin commands, in which other characters have a meaning.

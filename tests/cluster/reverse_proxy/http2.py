@@ -11,6 +11,7 @@ from tests.cluster.reverse_proxy.loopback import SERVER_NAME, Visitor
 DATA, HEADERS, RST_STREAM, SETTINGS = 0, 1, 3, 4
 END_STREAM, _END_HEADERS = 1, 4
 INITIAL_WINDOW_SIZE = 4
+_CANCEL = 8
 # The statuses in HPACK's static table, by their encoded byte (RFC 7541, appendix A).
 _STATUSES = dict(zip(range(0x88, 0x8F), (200, 204, 206, 304, 400, 404, 500), strict=True))
 
@@ -41,6 +42,10 @@ class Connection:
         self.stream += 2 if self.stream else 1
         block = b"".join(b"\0" + _literal(name) + _literal(value) for name, value in fields.items())
         self.send(HEADERS, block, flags | _END_HEADERS)
+
+    def cancel(self) -> None:
+        """Reset the stream of the latest request."""
+        self.send(RST_STREAM, _CANCEL.to_bytes(4))
 
     def status(self) -> int:
         """Wait for the status of the latest request. Return 0 if its stream is reset instead."""

@@ -1,0 +1,111 @@
+"""Clients that leave a real HAProxy on loopback before the answer: what the task, the alarm and a canary learn."""
+
+import queue
+import socketserver
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+import pytest
+
+from flota.reverse_proxy import admin, capacity
+from flota.reverse_proxy.failing_routes import FailureRates, read_counters
+from flota.reverse_proxy.traffic import Traffic, counters
+from tests.cluster.reverse_proxy import http2
+from tests.cluster.reverse_proxy.loopback import ReverseProxy, service, serving, state_of
+from tests.cluster.waiting import wait_until
+
+# The method, and how the client leaves. A POST whose client only disconnects is not cancelled (test_delivery.py).
+WAYS = [("GET", "disconnect"), ("GET", "disconnect-h2"), ("GET", "reset"), ("POST", "reset"), ("PUT", "reset")]
+
+
+class Stalling(socketserver.StreamRequestHandler):
+    """Never answers /hang, and never ends its answer to /events. `seen` gets the start and the end of each wait."""
+
+    seen: queue.Queue[str]
+
+    def handle(self) -> None:
+        with suppress(OSError):
+            while line := self.rfile.readline():
+                while self.rfile.readline().strip():
+                    pass
+                if b" / " not in line:
+                    return self._stall(begins_answer=b"/events" in line)
+                self.wfile.write(b"HTTP/1.1 200 -\r\nContent-Length: 0\r\n\r\n")
+        return None
+
+    def _stall(self, *, begins_answer: bool) -> None:
+        if begins_answer:
+            self.wfile.write(b"HTTP/1.1 200 -\r\nTransfer-Encoding: chunked\r\n\r\n")
+        self.seen.put("waits")
+        with suppress(OSError):
+            self.rfile.read(1)
+        self.seen.put("closed")
+
+
+@pytest.fixture
+def task() -> Iterator[int]:
+    Stalling.seen = queue.Queue()
+    with serving(Stalling) as port:
+        yield port
+
+
+def give_up(front: ReverseProxy, url: str, method: str, way: str) -> None:
+    """Send a request, leave once the task has it, and wait until the task has learned of that."""
+    host, _, path = url.partition("/")
+    if way == "disconnect":
+        with front.connect(False) as plain:
+            plain.sendall(f"{method} /{path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+            assert Stalling.seen.get(timeout=30) == "waits"
+            assert path != "events" or plain.recv(4096)
+    else:
+        with http2.connected(front) as client:
+            client.begin(method, url)
+            assert Stalling.seen.get(timeout=30) == "waits"
+            assert path != "events" or client.status() == 200
+            if way == "reset":
+                client.cancel()
+                assert Stalling.seen.get(timeout=30) == "closed"
+                return
+    assert Stalling.seen.get(timeout=30) == "closed"
+
+
+def test_cancelled_requests_leave_their_slots_to_other_routes(front: ReverseProxy, task: int, monkeypatch) -> None:
+    monkeypatch.setattr(capacity, "max_connections", lambda: 5)
+    front.serve(state_of([service("hung", "a.test", port=task), service("other", "b.test", port=task)]))
+    for method, way in 6 * WAYS:
+        give_up(front, "a.test/hang", method, way)
+    assert front.ask("b.test", "POST").status == 200
+
+
+def test_a_hung_route_is_reported_but_not_one_that_also_answers(front: ReverseProxy, task: int) -> None:
+    hung = {f"{method.lower()}-{way}.test": (method, way) for method, way in WAYS}
+    front.serve(state := state_of([service("app", *hung, "search.test", "events.test", port=task)]))
+    for target in 10 * state.targets:
+        assert front.ask(target.route.host).status == 200
+    rates = FailureRates()
+    for now in range(0, 70, 10):
+        found = rates.read(1, *front.run(read_counters(front.proxy.directory / "admin")), state.targets, now)
+        for host, way in hung.items():
+            for url in (*3 * [f"{host}/hang"], "search.test/hang", "events.test/events"):
+                give_up(front, url, *way)
+        assert front.ask("search.test").status == 200
+    assert {target.place for target, _ in found} == hung.keys()
+
+
+@pytest.mark.parametrize(("path", "errors"), [("hang", len(WAYS)), ("events", 0)])
+def test_leaving_is_an_error_of_the_task_only_before_the_answer(front: ReverseProxy, task: int, path, errors) -> None:
+    front.serve(state := state_of([service("app", "a.test", port=task)]))
+    traffic = Traffic(socket := front.proxy.directory / "admin", lambda: 1)
+    traffic.take(replace(target, measured=True) for target in state.targets)
+    traffic.count(1, "")
+    for way in WAYS:
+        give_up(front, f"a.test/{path}", *way)
+
+    def statistics() -> str:
+        return front.run(admin.ask(socket, "show stat -1 4 -1"))
+
+    backends = [state.targets[0].backend]
+    wait_until(lambda: not any(one.in_progress for _, one in counters(statistics(), backends)), "all have ended")
+    (counted,) = traffic.count(1, statistics())
+    assert (counted.baseline.requests, counted.baseline.errors) == (len(WAYS), errors)
