@@ -83,7 +83,7 @@ LAYERS = {
         task_lifecycle network dns_standby
     """.split(),  # noqa: SIM905
     "flota.worker": """
-        chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages
+        chroot labels metrics overlayfs private_directories engine_events engine_metrics kept_packages
         saved_conditions saved_networks agent logs images.json_documents images.config
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
         runtime.network_shares runtime.user_namespace

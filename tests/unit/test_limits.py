@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from flota.base import tars
 from flota.manager.ca.certificates import LARGEST_REQUEST, Signer, create_request, create_root
 from flota.manager.dispatcher import sanitizing
 from flota.overlay.dns import wire
@@ -27,7 +28,6 @@ from flota.templates import Template, TemplateError, engine
 from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import NodeRole
-from flota.worker import tars
 from flota.worker.images.errors import BadLayer, RegistryUnavailable
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.signatures import signatures
@@ -84,6 +84,21 @@ def test_a_tar_header_is_limited_to_1_mib(tmp_path: Path) -> None:
         huge.type, huge.size = kind, 1 << 30
         with pytest.raises(BadLayer, match="the header of an entry is larger than 1MiB"):
             unpack(Endless(huge.tobuf(tarfile.GNU_FORMAT)), tmp_path)
+
+
+def test_the_paths_in_a_tar_are_limited() -> None:
+    for fitting, excessive in (("./" + "a/" * 256, "a/" * 256 + "a"), ("a" * 4096, "a" * 4097)):
+        assert readable(tar([entry(fitting)]))
+        assert not readable(tar([entry(excessive)]))
+        assert not readable(tar([entry("link", type=tarfile.LNKTYPE, linkname=excessive)]))
+
+
+@pytest.mark.needs("root")
+def test_symbolic_links_do_not_deepen_a_layer_beyond_the_limit(tmp_path: Path) -> None:
+    link = entry("link", type=tarfile.SYMTYPE, linkname="a/" * 200)
+    unpack(io.BytesIO(tar([link, entry("link/file")])), tmp_path)
+    with pytest.raises(BadLayer, match="has more than 256 levels"):
+        unpack(io.BytesIO(tar([link, entry("link/" + "b/" * 100 + "file")])), tmp_path)
 
 
 def test_the_number_of_tar_entries_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:

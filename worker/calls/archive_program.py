@@ -31,9 +31,9 @@ from pathlib import Path
 from typing import IO, Any
 
 from flota.base.complete_io import raise_if_disk_error, read_attribute
+from flota.base.tars import BoundedTar
 from flota.worker.chroot import enter, keep_only_file_capabilities
 from flota.worker.runtime.users import Account, UnknownAccount, resolve
-from flota.worker.tars import BoundedTar
 
 MISSING, UNFIT = 2, 3
 _OPAQUE, _REDIRECT, _CAPABILITY = "trusted.overlay.opaque", "trusted.overlay.redirect", "security.capability"

@@ -5,9 +5,9 @@ import tarfile
 from typing import BinaryIO, Protocol
 
 from flota.base.complete_io import read_at
+from flota.base.tars import BoundedTar
 from flota.worker.images.compression import Readable
 from flota.worker.images.errors import BadImage
-from flota.worker.tars import BoundedTar
 
 
 class Contents(Protocol):

@@ -29,6 +29,7 @@ from pathlib import Path
 from queue import Queue
 from typing import Any, BinaryIO, TypeVar
 
+from flota.base.tars import BoundedTar, HeaderTooLarge, check_path
 from flota.worker.images import tar_split
 from flota.worker.images.attributes import chown, copy_attributes, copy_file, set_time, set_xattr
 from flota.worker.images.chroot_thread import confined
@@ -37,7 +38,6 @@ from flota.worker.images.compression import Damaged, Readable
 from flota.worker.images.errors import FULL, BadLayer
 from flota.worker.images.temporary_files import SetAside
 from flota.worker.overlayfs import OPAQUE, find_below
-from flota.worker.tars import BoundedTar
 
 _CHUNKS_AHEAD = 4
 _BLOCK = 512
@@ -200,6 +200,8 @@ class Unpacker:
                 # tarfile would keep every entry in memory.
                 archive.members.clear()  # type: ignore[attr-defined]
                 self._take(entry)
+        except HeaderTooLarge as error:
+            raise BadLayer(str(error)) from None
         except tarfile.TarError as error:
             # Docker accepts an empty layer, and a layer that is truncated within the padding of its last file.
             at = self._stream.tell()
@@ -215,6 +217,8 @@ class Unpacker:
             if error.errno in FULL:
                 raise
             raise BadLayer(f"entry {entry.name!r}: {error.strerror}") from None
+        except RecursionError:
+            raise BadLayer(f"entry {entry.name!r}: too many levels of symbolic links") from None
         except (ValueError, OverflowError) as error:
             raise BadLayer(f"entry {entry.name!r}: {error}") from None
 
@@ -385,13 +389,12 @@ class Unpacker:
 
         A whiteout of the path itself stays recorded, so that a directory created there still hides the lower layers.
         """
+        if path in self._known:
+            inside = [f"{folder}/{name}" for folder, folders, files in os.walk(path) for name in (*folders, *files)]
+            for names in (self._known, self._opaque, self._whiteouts, self._times, self._implied):
+                for name in (path, *inside):
+                    _forget(names, name)
         self._aside.move(path, self._recipe.references if self._recipe is not None else 0)
-        if path not in self._known:
-            return
-        inside = f"{path}/"
-        for names in (self._known, self._opaque, self._whiteouts, self._times, self._implied):
-            for name in [one for one in names if one == path or one.startswith(inside)]:
-                _forget(names, name)
 
     # Copies from the layers below.
 
@@ -439,8 +442,10 @@ class Unpacker:
 
 
 def _resolved(folder: str) -> str:
-    """Follow the symbolic links in a directory's path. The directory need not exist."""
-    return os.path.realpath(f"/{folder}").lstrip("/")
+    """Follow the symbolic links in a directory's path. The directory need not exist. Raises HeaderTooLarge."""
+    resolved = os.path.realpath(f"/{folder}").lstrip("/")
+    check_path(resolved)
+    return resolved
 
 
 def _clean(name: str) -> str:

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
+from flota.base.tars import BoundedTar
 from flota.cli.failures import CommandFailed
 
 CHUNK = 64 << 10
@@ -90,7 +91,7 @@ def extract(stream: IO[bytes], target: Path, *, keep_owners: bool) -> list[str]:
     """
     skipped, directories = [], []
     try:
-        with tarfile.open(fileobj=stream, mode="r|") as archive:
+        with BoundedTar.open(fileobj=stream, mode="r|") as archive:
             for member in archive:
                 path = _inside(target, member.name)
                 if member.isdev():

@@ -18,12 +18,12 @@ from urllib.parse import unquote
 
 from flota.base.complete_io import read_at, write_at
 from flota.base.own_memory import reusing_large_blocks
+from flota.base.tars import BoundedTar, HeaderTooLarge
 from flota.worker.images.chroot_thread import confined
 from flota.worker.images.chunks import CHUNK, ChunkStream
 from flota.worker.images.compression import Damaged, Readable, plain
 from flota.worker.images.errors import BadLayer
 from flota.worker.images.unpack import XATTR, Unpacker
-from flota.worker.tars import BoundedTar
 from flota.worker.volumes import space, storage_markers
 from flota.worker.volumes.data import acls, progress
 from flota.worker.volumes.transfer import frames, helper, system, tree
@@ -64,6 +64,8 @@ class _VolumeUnpacker(Unpacker):
                 _correct_sparse_entry(entry, archive)
                 self._take(entry)
             end = archive.offset
+        except HeaderTooLarge as error:
+            raise BadLayer(str(error)) from None
         except (tarfile.TarError, ValueError, IndexError) as error:
             if not self.files:
                 raise BadLayer(_ZIP_FILE if self._stream.last.startswith(_ZIP_MAGIC) else _NOT_TAR) from None
