@@ -15,6 +15,7 @@ from flota.specs.services.hooks import HOOKS
 from flota.specs.versions import current, family, full_name
 from flota.stacks.compose.files import without_files
 from flota.stacks.compose.interpolation import unset_except, variables_in
+from flota.stacks.compose.limits import unlimited
 from flota.stacks.compose.loading import PROJECT_NAME, Source, documents_of, load
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.tree import Items, Map, SourceLocation
@@ -117,10 +118,11 @@ def _environment(service: Map) -> Map | None:
     return made
 
 
+@unlimited()
 def _written(text: str) -> _Written:
     found: _Written = defaultdict(list)
     for document in documents_of([Source(FILE, text)]) if text else ():
-        tree = read_document(document.text, FILE)
+        tree = read_document(document.text, FILE, document.first_line)
         for section in ("secrets", "configs"):
             for key, entry, _ in _entries(tree, section):
                 found[section, key].append(entry)

@@ -57,10 +57,11 @@ def read(text: str, ending: str) -> list[Value]:
         lines = (line.partition("=") for line in text.split("\n") if line and not line.startswith("#"))
         return [Mapping([(key, value.replace(r"\n", "\n")) for key, _, value in lines])]
     if ending in ("yaml", "yml"):
+        documents = list(limited_parser().compose_all(text))
         # Reject aliases. SOPS never writes them, and a few nested ones can expand until memory runs out.
         if any(isinstance(event, AliasEvent) for event in limited_parser().parse(text)):
             raise TypeError
-        return [_from_yaml(node) for node in limited_parser().compose_all(text)]
+        return [_from_yaml(node) for node in documents]
     return [_from_json(json.loads(text, object_pairs_hook=Mapping, parse_int=_integer, parse_float=_float))]
 
 

@@ -11,9 +11,11 @@ from __future__ import annotations
 import re
 from collections import ChainMap
 from collections.abc import Mapping
+from typing import Any, cast
 
 from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.interpolation import BadTemplate, Variables
+from flota.stacks.compose.limits import LINES, TEXT, limited, spend
 from flota.stacks.compose.tree import Place
 from flota.stacks.compose.value_warnings import note, note_quotes
 from flota.stacks.errors import ComposeError
@@ -33,9 +35,23 @@ _ESCAPES = {
     '"': '"',
     "$": "$$",
 }
+_QUOTED = {quote: re.compile(rf"{quote}((?:[^{quote}\\]++|\\.)*+){quote}", re.DOTALL) for quote in "'\""}
+_BLANK = re.compile(r"[^\S\n]*")
 _ESCAPE = re.compile(r"\\(0[0-3][0-7]{2}|.)", re.DOTALL)
 
 
+def layered(*layers: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a view of variables in which earlier layers take precedence. A copy for each file would be quadratic."""
+    return ChainMap(*cast("tuple[dict[str, Any], ...]", layers))
+
+
+def count_lines(text: str, file: str) -> None:
+    """Count an env file against the project's limits. Raises OverLimit."""
+    spend(LINES, text.removesuffix("\n").count("\n") + 1, Place(file))
+    spend(TEXT, len(text), Place(file))
+
+
+@limited()
 def read_variables(
     text: str,
     file: str,
@@ -48,6 +64,7 @@ def read_variables(
     Values may refer to the `environment`, to earlier lines, and to files `before` this one. Undefined variables are
     added to `unset`.
     """
+    count_lines(text, file)
     return _Reader(derived(text.removeprefix("\ufeff"), text), file, environment, before or {}, unset).read()
 
 
@@ -77,35 +94,31 @@ class _Reader:
         self._text = text
         self._file = file
         self._at = 0
+        self._line = 1
         self._values: dict[str, str | None] = {}
         # This file's variables that have a value. Only these can be referenced.
         self._assigned: dict[str, str] = {}
-        defined = {name: value for name, value in before.items() if value is not None}
-        self._known = ChainMap(dict(environment), self._assigned, defined)
+        self._known = layered(environment, self._assigned, before)
         self._variables = Variables(self._known, is_confidential=isinstance(text, Confidential))
         self._unset = unset
 
-    @property
-    def _line(self) -> int:
-        return self._text.count("\n", 0, self._at) + 1
-
     def read(self) -> dict[str, str | None]:
         while self._at < len(self._text):
+            start = self._at
             self._skip_blank()
-            if self._at >= len(self._text):
-                break
-            if self._text[self._at] in "#\n":
+            if self._text[self._at : self._at + 1] in ("", "#", "\n"):
                 self._skip_line()
             else:
                 self._pair()
+            self._line += self._text.count("\n", start, self._at)
         if self._unset is not None:
             for name, place in self._variables.unset.items():
                 self._unset.setdefault(name, place)
         return self._values
 
     def _skip_blank(self) -> None:
-        while self._at < len(self._text) and self._text[self._at].isspace() and self._text[self._at] != "\n":
-            self._at += 1
+        if blank := _BLANK.match(self._text, self._at):
+            self._at = blank.end()
 
     def _skip_line(self) -> str:
         end = self._text.find("\n", self._at)
@@ -123,7 +136,9 @@ class _Reader:
         following = self._text[self._at : self._at + 1]
         if following in ("", "\n", "\r", "#"):
             self._skip_line()
-            self._put(key, self._known.get(key))
+            value = self._known.get(key)
+            spend(TEXT, len(value or ""), Place(self._file, line))
+            self._put(key, value)
             return
         if following not in "=:":
             raise ComposeError(_NO_PAIR, self._file, line)
@@ -160,17 +175,14 @@ class _Reader:
 
     def _quoted(self, quote: str, line: int) -> str:
         """A quoted value; after it only a comment may follow."""
-        start = self._at + 1
-        end = start
-        while end < len(self._text) and self._text[end] != quote:
-            end += 2 if self._text[end] == "\\" else 1
-        if end >= len(self._text):
+        quoted = _QUOTED[quote].match(self._text, self._at)
+        if quoted is None:
             raise ComposeError(f"the quote {quote} is never closed", self._file, line)
-        self._at = end + 1
+        self._at = quoted.end()
         rest = self._skip_line().strip()
         if rest and not rest.startswith("#"):
             raise ComposeError("text follows the closing quote", self._file, line)
-        return self._text[start:end]
+        return quoted[1]
 
 
 def _escaped(match: re.Match[str]) -> str:

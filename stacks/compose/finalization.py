@@ -11,8 +11,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Severity
 from flota.specs.services.hooks import HOOKS
-from flota.stacks.compose.dotenv import read_raw, read_variables
+from flota.stacks.compose.dotenv import count_lines, layered, read_raw, read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text
+from flota.stacks.compose.limits import LINES, TEXT, spend
 from flota.stacks.compose.swarm_values import note_interpreted
 from flota.stacks.compose.tree import Items, Map, Place, SourceLocation
 from flota.stacks.compose.value_warnings import finding_at
@@ -27,6 +28,8 @@ _UNDER_DEPLOY = {
     "mem_reservation": ("resources", "reservations", "memory"),
 }
 _CONTENT = ("file", "environment", "content", "driver", GENERATE)
+# Each hint compares a name with those of all services.
+_MAX_HINTS = 10
 # Variable overrides by env file path. An env file with overrides need not exist.
 Additions = Mapping[str, Mapping[str, str]]
 
@@ -58,7 +61,13 @@ def finish(
         _finish_service(
             service, location.of(services, name), environment, unset if unset is not None else {}, additions or {}
         )
-        warnings += _check_dependencies(service, services, written, disabled, location.of(services, name))
+        for here, missing in _drop_missing_dependencies(
+            service, services, written, disabled, location.of(services, name)
+        ):
+            hint = did_you_mean(missing, services) if len(warnings) < _MAX_HINTS else ""
+            warnings.append(
+                finding_at(here, f"there is no service {missing!r} in this file, so nothing waits for it{hint}")
+            )
     _check_references(tree, top)
     for section in ("networks", "volumes", "secrets", "configs"):
         for name, entry in tree.get(section, {}).items():
@@ -141,14 +150,19 @@ def _read_env_files(
             here = location.of(service, key).of(files, index)
             added = additions.get(file["path"], {}) if key == "env_file" else {}
             is_read = (file["required"] and not added) or is_to_be_read(file["path"])
-            read = _variables_of(file, here, {**declared, **environment}, made, unset) if is_read else {}
+            read = _variables_of(file, here, layered(environment, declared), made, unset) if is_read else {}
+            spend(LINES, len(added), here.place)
+            spend(TEXT, sum(len(name) + len(value) for name, value in added.items()), here.place)
             for name, value in {**read, **added}.items():
                 made.put(name, value, files.place_of(index))
         if own is not None:
             for name, value in own.items():
                 made.put(name, value, own.place_of(name))
         for name in list(made):
-            value = made[name] if made[name] is not None else environment.get(name)
+            value = made[name]
+            if value is None:
+                value = environment.get(name)
+                spend(TEXT, len(value or ""), made.place_of(name))
             if value is None and section == "environment":
                 made.drop(name)
             else:
@@ -163,6 +177,7 @@ def _variables_of(
     path = file["path"]
     text = read_text(path, location)
     if file.get("format") == "raw":
+        count_lines(text, path)
         return read_raw(text, path)
     values = read_variables(text, path, environment, before, unset)
     if "env_file" in location.path:
@@ -216,10 +231,10 @@ def _set_at(tree: Map, path: Sequence[str], value: object, location: SourceLocat
 # --- references ---------------------------------------------------------------------------------------------------
 
 
-def _check_dependencies(
+def _drop_missing_dependencies(
     service: Map, services: Map, written: set[str], disabled: set[str], location: SourceLocation
-) -> Iterator[str]:
-    """Check `depends_on`. As in Docker, an unknown service only causes a warning: it may be in another stack."""
+) -> Iterator[tuple[SourceLocation, str]]:
+    """Drop and yield the unknown services of `depends_on`. As in Docker, they may be in another stack."""
     wanted: Map = service.get("depends_on", Map(location.place))
     for name in list(wanted):
         if name in services:
@@ -230,8 +245,7 @@ def _check_dependencies(
         here = location.of(service, "depends_on").of(wanted, name)
         if name in written:
             here.fail(f"no profile enables {name!r}: choose one with --profile ({', '.join(sorted(disabled))})")
-        hint = did_you_mean(name, services)
-        yield finding_at(here, f"there is no service {name!r} in this file, so nothing waits for it{hint}")
+        yield here, name
         wanted.drop(name)
     if not wanted:
         service.drop("depends_on")

@@ -10,12 +10,13 @@ fields (x-…) at the top.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 from flota.specs.findings import Finding
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.confidential import Confidential, derived
+from flota.stacks.compose.limits import SIGNS, TEXT, spend
 from flota.stacks.compose.tree import Items, Map, Place, SourceLocation, key_path
 from flota.stacks.compose.value_warnings import note
 
@@ -26,6 +27,8 @@ _MAX_LENGTH = 1 << 20
 # A password hash in a default value is not expanded, as in `docker stack deploy`, which expands nothing in defaults.
 _HASH = re.compile(r"(?<!\$)\$(?:2[aby]|apr1|[156])\$(?!\$)")
 _REFERENCE = re.compile(rf"\$\$|\$\{{?({_NAME.pattern})")
+_START = re.compile(rf"\$(?:[${{]|{_NAME.pattern})")
+_BRACE = re.compile(r"\$[${]|[{}]")
 _BRACED = re.compile(rf"\$\{{({_NAME.pattern})")
 _WORD = re.compile(rf"(?:(?<![A-Za-z0-9])|(?=\$[A-Z_]+\b))\$({_NAME.pattern})")
 _CONVENTIONAL = re.compile(r"(?<![^\s=:/@,])\$([A-Z]+(?:\d*_[A-Z0-9_]+)?)\b")
@@ -35,6 +38,11 @@ _CREDENTIAL = re.compile(r"PASS|PWD|SECRET|TOKEN|KEY|SALT", re.IGNORECASE)
 def variables_in(text: str) -> set[str]:
     """The names of the variables that a text refers to."""
     return set(_REFERENCE.findall(text)) - {""}
+
+
+def signs_in(text: str) -> int:
+    """The number of dollar signs and braces, which determines the work of a substitution."""
+    return sum(map(text.count, "${}"))
 
 
 class BadTemplate(ValueError):
@@ -68,10 +76,11 @@ def unset_warning(name: str, place: Place) -> Finding:
 class Variables:
     """The values of variables, and the undefined ones that were used."""
 
-    def __init__(self, values: Mapping[str, str], *, is_confidential: bool = False) -> None:
+    def __init__(self, values: Mapping[str, str | None], *, is_confidential: bool = False) -> None:
         self.values = values
         self.is_confidential = is_confidential
-        # The undefined variables of the text that is being expanded.
+        # The place and the undefined variables of the text that is being expanded.
+        self._place = Place("")
         self._missing: list[str] = []
         # A name, or "in the value of KEY" for a CutValue → its first use while undefined.
         self.unset: dict[str, Place] = {}
@@ -83,7 +92,7 @@ class Variables:
         """
         if "$" not in text:
             return text
-        place = place or Place("")
+        self._place = place = place or Place("")
         self._missing.clear()
         try:
             expanded = self._expand(text, 0)
@@ -91,6 +100,10 @@ class Variables:
             if self.is_confidential or (is_private and not isinstance(error, RequiredVariable)):
                 raise BadTemplate("a ${…} is invalid or needs a variable that is not set ($$ is a dollar)") from None
             raise
+        # The key counts, too, because a warning may keep it.
+        spend(TEXT, len(expanded) + len(key), place)
+        if not self._missing:
+            return expanded
         shown = set() if self.is_confidential else _deliberate(text, key, is_private=is_private)
         for name in self._missing:
             if name in shown or not key:
@@ -102,11 +115,13 @@ class Variables:
     def _expand(self, text: str, depth: int) -> str:
         if depth > _MAX_DEPTH:
             raise BadTemplate(f"variables are nested more than {_MAX_DEPTH} levels deep")
+        spend(SIGNS, signs_in(text), self._place)
         parts: list[str] = []
         at, size = 0, 0
-        while (dollar := text.find("$", at)) >= 0:
-            parts.append(text[at:dollar])
-            part, at = self._one(text, dollar, depth)
+        for start, end in references(text):
+            parts.append(text[at:start])
+            part = self._one(text[start:end], depth)
+            at = end
             parts.append(part)
             size += len(part)
             if size > _MAX_LENGTH:
@@ -114,18 +129,10 @@ class Variables:
         parts.append(text[at:])
         return derived("".join(parts), *parts)
 
-    def _one(self, text: str, dollar: int, depth: int) -> tuple[str, int]:
-        """The value of the variable at `dollar`, and the position after it."""
-        following = text[dollar + 1 : dollar + 2]
-        if following == "$":
-            return "$", dollar + 2
-        if following == "{":
-            end = _closing_brace(text, dollar + 2)
-            return self._braced(text[dollar + 2 : end], depth), end + 1
-        name = _NAME.match(text, dollar + 1)
-        if name is None:
-            return "$", dollar + 1
-        return self._value(name[0]), name.end()
+    def _one(self, reference: str, depth: int) -> str:
+        if reference == "$$":
+            return "$"
+        return self._braced(reference[2:-1], depth) if reference[1] == "{" else self._value(reference[1:])
 
     def _value(self, name: str) -> str:
         value = self.values.get(name)
@@ -173,31 +180,33 @@ def _deliberate(text: str, key: str, *, is_private: bool) -> set[str]:
     return {*_BRACED.findall(text), *bare}
 
 
-def _closing_brace(text: str, start: int) -> int:
-    """Return the index of the brace that closes a `${`.
+def references(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each outermost $$, $NAME and ${…}. Raises BadTemplate."""
+    ends = _ends_of_braces(text) if "${" in text else {}
+    end = 0
+    while found := _START.search(text, end):
+        start, end = found.span()
+        if found[0] == "${":
+            if start not in ends:
+                raise BadTemplate(f"{text[start : end + 30]} has no closing brace (write $$ for a dollar)")
+            end = ends[start]
+        yield start, end
+
+
+def _ends_of_braces(text: str) -> dict[int, int]:
+    """Map the start of each `${` to the position after its closing brace.
 
     Balanced braces inside, as in JSON, are part of the text. If the braces are unbalanced, only `${` counts as opening.
     """
-    for opening in ("{", "${"):
-        if (found := _matching_brace(text, start, opening)) >= 0:
-            return found
-    raise BadTemplate(f"${{{text[start : start + 30]} has no closing brace (write $$ for a dollar)")
-
-
-def _matching_brace(text: str, start: int, opening: str) -> int:
-    depth, at = 0, start
-    while at < len(text):
-        if text.startswith("$$", at):
-            at += 2
-        elif text.startswith(opening, at):
-            depth, at = depth + 1, at + len(opening)
-        elif text[at] == "}":
-            if not depth:
-                return at
-            depth, at = depth - 1, at + 1
-        else:
-            at += 1
-    return -1
+    ends: dict[int, int] = {}
+    for opening in (("${",), ("${", "{")):
+        starts: list[int] = []
+        for found in _BRACE.finditer(text):
+            if found[0] in opening:
+                starts.append(found.start())
+            elif found[0] == "}" and starts:
+                ends[starts.pop()] = found.end()
+    return ends
 
 
 def interpolate(tree: Map, variables: Variables) -> None:
@@ -209,7 +218,7 @@ def interpolate(tree: Map, variables: Variables) -> None:
 
 
 def _filled(value: object, variables: Variables, location: SourceLocation) -> object:
-    if isinstance(value, str):
+    if isinstance(value, str) and "$" in value:
         try:
             is_private = "environment" in location.path or location.path[0] == "secrets"
             filled = variables.expand(value, location.place, _key_of(value, location), is_private=is_private)

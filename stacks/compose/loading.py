@@ -8,9 +8,10 @@ file's folder.
 from __future__ import annotations
 
 import os.path
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import starmap
+from itertools import pairwise, starmap
 from typing import Any
 
 from flota.specs.services.hooks import HOOKS
@@ -18,10 +19,11 @@ from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical.document import make_canonical
 from flota.stacks.compose.canonical.simple_values import keeping_variables
 from flota.stacks.compose.confidential import Confidential, derived
-from flota.stacks.compose.dotenv import read_variables
+from flota.stacks.compose.dotenv import layered, read_variables
 from flota.stacks.compose.files import is_to_be_read, may_read_files, read_text
 from flota.stacks.compose.finalization import Additions, finish, name_built_images
 from flota.stacks.compose.interpolation import CutValue, Variables, interpolate, unset_warning
+from flota.stacks.compose.limits import CHARACTERS, DOCUMENTS, TEXT, VALUES, limited, spend
 from flota.stacks.compose.merging import merge
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.swarm_values import DotenvUse
@@ -31,7 +33,12 @@ from flota.stacks.compose.value_warnings import collecting
 from flota.stacks.errors import ComposeError
 
 _SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
-_MAX_FILES = 200
+# The longest chains of `include` and `extends`.
+_MAX_INCLUDES, _MAX_EXTENDS = 20, 100
+_LONG_CHAIN = f"the chain of extends has more than {_MAX_EXTENDS} steps"
+# `---` at the start of a line is always a document marker, even within a multi-line string.
+_MARKER = re.compile(r"^---(?=[ \r]|$)", re.MULTILINE)
+_CONTENT = re.compile(r"^(?![#%])[ \r.-]*+[^\n]", re.MULTILINE)
 PROJECT_NAME = "COMPOSE_PROJECT_NAME"
 
 
@@ -43,6 +50,8 @@ class Source:
     text: str
     # A hook that modifies each document's tree before variables are substituted.
     prepare: Callable[[Map], None] | None = None
+    # The line of the file at which `text` begins.
+    first_line: int = 1
 
 
 @dataclass
@@ -76,16 +85,17 @@ def read_source(path: str) -> Source:
 
 
 def documents_of(sources: Iterable[Source]) -> Iterator[Source]:
-    """Yield the YAML documents of all files, with their line numbers preserved. Later ones override earlier ones."""
+    """Yield the YAML documents of all files. Later ones override earlier ones. Raises OverLimit."""
     for source in sources:
-        lines = source.text.split("\n")
-        # `---` at the start of a line is always a document marker, even within a multi-line string.
-        marks = [number for number, line in enumerate(lines) if line == "---" or line.startswith(("--- ", "---\r"))]
-        parts = [
-            replace(source, text=derived("\n" * start + "\n".join(lines[start:end]), source.text))
-            for start, end in zip([0, *marks], [*marks, len(lines)], strict=True)
-            if any(line.strip(" \r-.") and not line.startswith(("#", "%")) for line in lines[start:end])
-        ]
+        text, line = source.text, source.first_line
+        spend(CHARACTERS, len(text), Place(source.name))
+        starts = [marker.start() for marker in _MARKER.finditer(text)]
+        spend(DOCUMENTS, len({0, *starts}), Place(source.name))
+        parts = []
+        for start, end in pairwise([0, *starts, len(text)]):
+            if _CONTENT.search(text, start, end):
+                parts.append(replace(source, text=derived(text[start:end], text), first_line=line))
+            line += text.count("\n", start, end)
         yield from parts or [source]
 
 
@@ -94,6 +104,7 @@ def project_folder(path: str) -> str:
     return os.path.abspath("." if path == "-" else os.path.dirname(path) or ".")
 
 
+@limited()
 def load(
     sources: Sequence[Source],
     folder: str,
@@ -114,7 +125,7 @@ def load(
     passed_over: list[str] = []
     disabled: dict[str, Map] = {}
     with collecting() as notes:
-        values = with_env_files(environment, folder, env_files, unset=loader.unset)
+        values = dict(with_env_files(environment, folder, env_files, unset=loader.unset))
         if name:
             values[PROJECT_NAME] = name
         dotenv = DotenvUse(values, () if env_files else values.keys() - {*environment, PROJECT_NAME})
@@ -145,13 +156,14 @@ def explained(error: ComposeError, unset: Mapping[str, Place]) -> ComposeError:
     return ComposeError(message, error.file, error.line, error.key, error.missing_path)
 
 
+@limited()
 def with_env_files(
     environment: Mapping[str, str],
     folder: str,
     env_files: Sequence[str],
     asked_at: SourceLocation | None = None,
     unset: dict[str, Place] | None = None,
-) -> dict[str, str]:
+) -> Mapping[str, str]:
     """Merge the env files (default: .env in `folder`, if it exists) with `environment`, which takes precedence.
 
     Undefined variables in the files are added to `unset`. Raises ComposeError.
@@ -162,22 +174,24 @@ def with_env_files(
     dotenv = os.path.join(folder, ".env")
     if not env_files and may_read_files() and is_to_be_read(dotenv, os.path.isfile):
         defaults |= read_variables(read_text(dotenv), dotenv, environment, unset=unset)
-    return {key: value for key, value in defaults.items() if value is not None} | dict(environment)
+    defined = {key: value for key, value in defaults.items() if value is not None}
+    return layered(environment, defined) if defined else environment
 
 
+@limited()
 def read_filled(source: Source, environment: Mapping[str, str] | None) -> tuple[Map, dict[str, Place]]:
     """Parse one file and substitute its variables, unless `environment` is None. Also returns the undefined variables.
 
     Nothing is validated yet. Raises ComposeError.
     """
-    tree = read_document(source.text, source.name)
+    tree = read_document(source.text, source.name, source.first_line)
     if source.prepare is not None:
         source.prepare(tree)
     unset: dict[str, Place] = {}
     if environment is not None:
         own = tree.get("name")
         if isinstance(own, str) and "$" not in own:
-            environment = {PROJECT_NAME: own, **environment}
+            environment = layered(environment, {PROJECT_NAME: own})
         variables = Variables(environment, is_confidential=isinstance(source.text, Confidential))
         interpolate(tree, variables)
         unset = variables.unset
@@ -188,12 +202,13 @@ def read_filled(source: Source, environment: Mapping[str, str] | None) -> tuple[
 class _Loader:
     def __init__(self, with_variables: bool) -> None:
         self._with_variables = with_variables
-        self._files = 0
+        # Files that services extend, by path, name in errors, and identity of their variables.
+        self._origins: dict[tuple[str, str, int], _Origin] = {}
         self._including: list[str] = []
         # Undefined variables, and their first use.
         self.unset: dict[str, Place] = {}
 
-    def model(self, sources: Sequence[Source], folder: str, environment: Mapping[str, str]) -> Map:
+    def model(self, sources: Iterable[Source], folder: str, environment: Mapping[str, str]) -> Map:
         """The given files merged into one tree, with those that they include and extend."""
         tree: Map | None = None
         for source in documents_of(sources):
@@ -207,9 +222,6 @@ class _Loader:
 
     def _file(self, source: Source, folder: str, environment: Mapping[str, str]) -> Map:
         """Read one file: substitute variables, validate, convert to the canonical form."""
-        self._files += 1
-        if self._files > _MAX_FILES:
-            raise ComposeError(f"more than {_MAX_FILES} files are included and extended", source.name)
         tree, unset = read_filled(source, environment if self._with_variables else None)
         for missing, place in unset.items():
             self.unset.setdefault(missing, place)
@@ -252,12 +264,15 @@ class _Loader:
         if first in self._including:
             chain = " → ".join([*self._including[self._including.index(first) :], first])
             location.fail(f"the files include each other: {chain}")
+        if len(self._including) == _MAX_INCLUDES:
+            location.fail(f"files are included more than {_MAX_INCLUDES} levels deep")
         self._including.append(first)
         try:
-            sources = [
+            # A generator, so that each file counts against the limits before the next is read.
+            sources = (
                 Source(_shown_path(shown, path), read_text(absolute(path, folder), location, _shown_path(shown, path)))
                 for path in paths
-            ]
+            )
             return self.model(sources, own, with_env_files(environment, own, env_files, location, self.unset))
         finally:
             self._including.pop()
@@ -288,10 +303,9 @@ class _Loader:
         """Merge each service of a file with the service that it extends. `below` is the tree of earlier files."""
         services = tree.get("services", Map(tree.place))
         origin = _Origin(services, below.get("services", {}) if below is not None else {}, shown, folder, environment)
-        for name in list(services):
-            services[name] = self._extended(
-                origin, name, SourceLocation(services.place_of(name), ("services", name)), []
-            )
+        for name in services:
+            location = SourceLocation(services.place_of(name), ("services", name))
+            services[name] = self._extended(origin, name, location, [])
 
     def _extended(self, origin: _Origin, name: str, location: SourceLocation, chain: list[tuple[str, str]]) -> Map:
         service: Map | None = origin.services.get(name, origin.below.get(name))
@@ -309,29 +323,53 @@ class _Loader:
         other = origin
         if isinstance(extends, Map) and extends.get("file"):
             other = self._origin_of(extends["file"], origin, at)
-        base = copy(self._extended(other, wanted, at, [*chain, here]))
-        own = copy(service)
-        own.drop("extends")
-        return merge(base, own, ("services", name))
+        if len(chain) == _MAX_EXTENDS:
+            at.fail(_LONG_CHAIN)
+        base = self._extended(other, wanted, at, [*chain, here])
+        origin.depths[name] = other.depths.get(wanted, 0) + 1
+        if origin.depths[name] > _MAX_EXTENDS:
+            at.fail(_LONG_CHAIN)
+        _count_copy(base, at.place)
+        service.drop("extends")
+        origin.services[name] = merge(copy(base), service, ("services", name))
+        return origin.services[name]
 
     def _origin_of(self, path: str, origin: _Origin, at: SourceLocation) -> _Origin:
         if "://" in path:
             at.fail(f"{path!r} is not a file: only services of local files can be extended")
         shown, file = _shown_path(origin.shown, path), absolute(path, origin.folder)
-        folder = os.path.dirname(file)
-        tree = self._file(Source(shown, read_text(file, at, shown)), folder, origin.environment)
-        return _Origin(tree.get("services", {}), {}, shown, folder, origin.environment)
+        key = file, shown, id(origin.environment)
+        if key not in self._origins:
+            folder, text = os.path.dirname(file), read_text(file, at, shown)
+            spend(CHARACTERS, len(text), Place(shown))
+            spend(DOCUMENTS, 1, Place(shown))
+            tree = self._file(Source(shown, text), folder, origin.environment)
+            self._origins[key] = _Origin(tree.get("services", {}), {}, shown, folder, origin.environment)
+        return self._origins[key]
 
 
 @dataclass(frozen=True)
 class _Origin:
     """The files in which services to extend are looked up."""
 
-    services: Mapping[str, Map]
+    # A service is replaced by its result when it has been extended.
+    services: dict[str, Map]
     below: Mapping[str, Map]
     shown: str
     folder: str
     environment: Mapping[str, str]
+    # The length of each extended service's chain.
+    depths: dict[str, int] = field(default_factory=dict)
+
+
+def _count_copy(value: object, place: Place) -> None:
+    """Count a copy of `value` against the project's limits. Raises OverLimit."""
+    if isinstance(value, dict | list):
+        spend(VALUES, len(value), place)
+        for each in (*value, *value.values()) if isinstance(value, dict) else value:
+            _count_copy(each, place)
+    elif isinstance(value, str):
+        spend(TEXT, len(value), place)
 
 
 def _listed(value: object) -> list[str]:

@@ -12,7 +12,8 @@ from collections.abc import Callable, Hashable
 from typing import Any
 
 from flota.specs.syntax.ports import ALLOW
-from flota.stacks.compose.tree import Items, Map, copy
+from flota.stacks.compose.limits import VALUES, spend
+from flota.stacks.compose.tree import Items, Map
 
 Path = tuple[str, ...]
 _Key = Callable[[Any], Hashable]
@@ -61,17 +62,16 @@ _KEYED: dict[str, _Key] = {
 
 
 def merge(base: Map, over: Map, path: Path = ()) -> Map:
-    """A new tree: `base` with `over` laid over it. `path` is their path in the document."""
-    made = copy(base)
+    """Lay `over` over `base`, and return `base`, which takes over its values. `path` is their path in the document."""
     for key in over.resets:
-        made.drop(key)
+        base.drop(key)
     for key, value in over.items():
-        if key in made and key not in over.overrides:
-            value = _merged(made[key], value, (*path, key))
-        made.put(key, copy(value), over.place_of(key))
+        if key in base and key not in over.overrides:
+            value = _merged(base[key], value, (*path, key))
+        base.put(key, value, over.place_of(key))
     # Keep only the later tree's !reset and !override marks, which still apply to earlier trees.
-    made.resets, made.overrides = set(over.resets), set(over.overrides)
-    return made
+    base.resets, base.overrides = over.resets, over.overrides
+    return base
 
 
 def _merged(base: Any, over: Any, path: Path) -> Any:
@@ -96,16 +96,23 @@ def _pattern(path: Path) -> str:
 def _merged_lists(base: Items, over: Items, pattern: str) -> Items:
     if pattern in _REPLACED:
         return over
+    spend(VALUES, len(base), over.place)
     key = _KEYED.get(pattern)
     return _appended(base, over) if key is None else _keyed(base, over, key)
 
 
 def _appended(base: Items, over: Items) -> Items:
-    made = copy(base)
+    present = set(map(_hashable, base))
     for index, each in enumerate(over):
-        if each not in base:
-            made.put(each, over.place_of(index))
-    return made
+        if _hashable(each) not in present:
+            base.put(each, over.place_of(index))
+    return base
+
+
+def _hashable(value: object) -> Hashable:
+    if isinstance(value, dict):
+        return frozenset((key, _hashable(each)) for key, each in value.items())
+    return tuple(map(_hashable, value)) if isinstance(value, list) else value
 
 
 def _keyed(base: Items, over: Items, key: _Key) -> Items:
@@ -127,6 +134,5 @@ def _keyed(base: Items, over: Items, key: _Key) -> Items:
 def _with_allow_list(base: Any, over: Any) -> Any:
     if not isinstance(over, Map) or ALLOW in over or ALLOW in over.resets or ALLOW not in base:
         return over
-    made = copy(over)
-    made.put(ALLOW, base[ALLOW], base.place_of(ALLOW))
-    return made
+    over.put(ALLOW, base[ALLOW], base.place_of(ALLOW))
+    return over

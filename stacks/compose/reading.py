@@ -1,7 +1,7 @@
 """Parses YAML to a tree (tree.py): anchors and merge keys resolved, `!reset` and `!override` marked, all within limits.
 
 ruamel.yaml does the parsing. This module interprets scalars as Docker's tools do (YAML 1.2, but 0440 is octal). It
-expands each alias into a copy, and rejects a file whose expansion is too large.
+expands each alias into a copy, which counts against the project's limits (limits.py).
 """
 
 from __future__ import annotations
@@ -14,14 +14,11 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
 from flota.specs.syntax.yaml_depth import MAX_DEPTH, TOO_DEEP, limited_parser
+from flota.stacks.compose.limits import NODES, TEXT, VALUES, left_of, limited, spend
 from flota.stacks.compose.tree import Items, Map, Place, WrittenFloat, WrittenInt
 from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note_quotes
 from flota.stacks.compose.yaml_tabs import TabScanner
 from flota.stacks.errors import ComposeError
-
-MAX_CHARACTERS = 4 << 20
-# The maximum number of values after all aliases are resolved.
-MAX_VALUES = 200_000
 
 _TAG = "tag:yaml.org,2002:"
 _KNOWN_TAGS = frozenset(
@@ -39,20 +36,22 @@ _FLOAT = re.compile(
     r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN)"
 )
 _MAX_NUMBER = 100
+# YAML has this limit for all keys that do not follow a `?`.
+_MAX_KEY = 1024
 _ONLY_IN_JSON = re.compile("[\x7f-\x9f\u2028\u2029\ufffe\uffff]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
-def read_document(text: str, file: str) -> Map:
-    """The one document of a file. Raises ComposeError."""
-    if len(text) > MAX_CHARACTERS:
-        raise ComposeError(f"the file has {len(text):,} characters, at most {MAX_CHARACTERS:,} are read", file)
-    node = _parse(text, file)
+@limited()
+def read_document(text: str, file: str, first_line: int = 1) -> Map:
+    """The document `text`, which begins at `first_line` of its file. Raises ComposeError."""
+    node = _parse(text, file, first_line)
     if node is None:
         raise ComposeError("the file is empty; it needs at least services: with one service", file)
     if not isinstance(node, MappingNode):
-        raise ComposeError(f"a mapping with services: is needed, not {_kind(node)}", file, node.start_mark.line + 1)
-    tree = _Builder(file).value(node)
+        line = node.start_mark.line + first_line
+        raise ComposeError(f"a mapping with services: is needed, not {_kind(node)}", file, line)
+    tree = _Builder(file, first_line).value(node)
     assert isinstance(tree, Map)
     return tree
 
@@ -65,15 +64,16 @@ def parse_all(text: str) -> list[Node]:
         raise ComposeError(f"not YAML: {' '.join(str(error).split())}") from None
 
 
-def _parse(text: str, file: str) -> Node | None:
+def _parse(text: str, file: str, first_line: int) -> Node | None:
+    parser = limited_parser(TabScanner, left_of(NODES))
     try:
-        return limited_parser(TabScanner).compose(_escaped_if_json(text))  # type: ignore[no-any-return]
+        return parser.compose(_escaped_if_json(text))  # type: ignore[no-any-return]
     except MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         what = _explained(str(error.problem or error.context or "it cannot be read"))
-        number = mark.line + 1 if mark is not None else 0
-        for each, line in list(enumerate(text.split("\n"), 1))[max(0, number - 2) : number]:
-            if NO_BREAK in line:
+        number = mark.line + first_line if mark is not None else 0
+        for each, line in enumerate(text.split("\n"), first_line):
+            if number - 1 <= each <= number and NO_BREAK in line:
                 number, what = each, f"not YAML: {WEB_SPACE}"
         raise ComposeError(what, file, number) from None
     except YAMLError as error:
@@ -83,6 +83,9 @@ def _parse(text: str, file: str) -> Node | None:
     except (ValueError, IndexError, KeyError, AttributeError, TypeError, AssertionError) as error:
         # Errors that the parser does not handle, such as invalid directives.
         raise ComposeError(f"not YAML: {' '.join(str(error).split()) or type(error).__name__}", file) from None
+    finally:
+        # If the parser has stopped at the limit, this error replaces its own.
+        spend(NODES, parser.composer.count, Place(file))
 
 
 def _escaped_if_json(text: str) -> str:
@@ -137,16 +140,15 @@ def resolve(text: str) -> Any:
 class _Builder:
     """Builds the tree of one file."""
 
-    def __init__(self, file: str) -> None:
+    def __init__(self, file: str, first_line: int) -> None:
         self._file = file
-        self._left = MAX_VALUES
+        self._first_line = first_line
+        self._whole_file = Place(file)
         self._open: set[int] = set()
 
     def value(self, node: Node, depth: int = 0) -> Any:
         """The value of a node; each use of an alias creates a copy."""
-        self._left -= 1
-        if self._left < 0:
-            self._fail(node, f"with all aliases resolved it has more than {MAX_VALUES:,} values")
+        spend(VALUES, 1, self._whole_file)
         if depth > MAX_DEPTH:
             self._fail(node, TOO_DEEP)
         if isinstance(node, ScalarNode):
@@ -166,7 +168,7 @@ class _Builder:
         raise ComposeError(message, self._file, self._place(node).line)
 
     def _place(self, node: Node) -> Place:
-        return Place(self._file, node.start_mark.line + 1)
+        return Place(self._file, node.start_mark.line + self._first_line)
 
     def _tag(self, node: Node) -> str:
         tag = str(node.tag)
@@ -175,6 +177,7 @@ class _Builder:
         return tag
 
     def _scalar(self, node: ScalarNode) -> Any:
+        spend(TEXT, len(node.value), self._whole_file)
         tag = self._tag(node)
         if tag in (f"{_TAG}str", f"{_TAG}timestamp", f"{_TAG}value", f"{_TAG}merge") or (
             node.style is not None and tag in (RESET, OVERRIDE)
@@ -187,7 +190,7 @@ class _Builder:
     def _text(self, node: Node) -> str:
         """A scalar's text. JSON escapes a character beyond U+FFFF as two surrogates, which the parser leaves apart."""
         text: str = node.value
-        if _SURROGATE.search(text):
+        if not text.isascii() and _SURROGATE.search(text):
             text = text.encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass")
             if lone := _SURROGATE.search(text):
                 self._fail(node, f"\\u{ord(lone[0]):04x} is half of a surrogate pair: both halves are needed")
@@ -219,12 +222,13 @@ class _Builder:
                 if key not in tree and key not in tree.resets:
                     tree.put(key, value, other.place_of(key))
                     tree.overrides |= {key} & other.overrides
-            tree.resets |= other.resets - tree.keys()
+            tree.resets |= {key for key in other.resets if key not in tree}
         return tree
 
     def _put(self, tree: Map, key: str, node: Node, place: Place, depth: int) -> None:
         tag = str(node.tag)
         if tag == RESET:
+            spend(VALUES, 1, place)
             tree.resets.add(key)
             tree.places[key] = place
             return
@@ -238,6 +242,9 @@ class _Builder:
         self._tag(node)
         if not node.value:
             self._fail(node, "a key is empty")
+        if len(node.value) > _MAX_KEY:
+            self._fail(node, f"a key has more than {_MAX_KEY:,} characters")
+        spend(TEXT, len(node.value), self._whole_file)
         return self._text(node)
 
     def _merged(self, node: Node, depth: int) -> list[Map]:

@@ -9,8 +9,9 @@ from contextlib import suppress
 
 from flota.specs.findings import Finding, Severity
 from flota.stacks.compose.confidential import Confidential
-from flota.stacks.compose.dotenv import read_raw
-from flota.stacks.compose.interpolation import BadTemplate, Variables, variables_in
+from flota.stacks.compose.dotenv import layered, read_raw
+from flota.stacks.compose.interpolation import BadTemplate, Variables, references, signs_in, variables_in
+from flota.stacks.compose.limits import SIGNS
 from flota.stacks.compose.tree import Items, Map, Place
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.errors import ComposeError
@@ -43,6 +44,8 @@ class DotenvUse:
         self._values = values
         self._names = {name for name in names if not isinstance(values[name], Confidential)}
         self._used: dict[str, Place] = {}
+        self._compared: set[str] = set()
+        self._signs = 0
 
     def inspect(self, tree: Map) -> None:
         """Inspect a file before its variables are substituted."""
@@ -68,13 +71,25 @@ class DotenvUse:
         elif isinstance(value, Items):
             for index, item in enumerate(value):
                 self._visit(item, value.place_of(index))
-        elif isinstance(value, str):
-            for name in (variables_in(value) & self._names).difference(self._used):
-                without = {key: text for key, text in self._values.items() if key != name}
-                # Docker refuses a file whose required variable is not set.
-                with suppress(BadTemplate):
-                    if Variables(without).expand(value) != Variables(self._values).expand(value):
-                        self._used[name] = place
+        elif isinstance(value, str) and "$" in value and value not in self._compared:
+            self._signs += signs_in(value)
+            if self._signs > SIGNS.most:
+                return  # The substitution will refuse the project.
+            with suppress(BadTemplate):
+                for start, end in references(value):
+                    self._compare(value[start:end], place)
+            self._compared.add(value)
+
+    def _compare(self, reference: str, place: Place) -> None:
+        if reference in self._compared:
+            return
+        self._compared.add(reference)
+        for name in (variables_in(reference) & self._names).difference(self._used):
+            without = layered({name: None}, self._values)
+            # Docker refuses a file whose required variable is not set.
+            with suppress(BadTemplate):
+                if Variables(without).expand(reference) != Variables(self._values).expand(reference):
+                    self._used[name] = place
 
 
 def _listed(names: Iterable[str]) -> list[str]:

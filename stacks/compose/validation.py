@@ -10,6 +10,7 @@ import json
 from collections.abc import Iterable, Mapping
 from functools import cache
 from importlib.resources import files
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from flota.specs.errors import did_you_mean
@@ -35,6 +36,7 @@ _WORDS = {
 _MAX_SHOWN = 40
 # Up to this many allowed keys are all listed in an error.
 _FEW = 12
+_MAX_PROBLEMS = 1000
 
 
 @cache
@@ -78,9 +80,9 @@ def _warn_of_misspelt_extension(tree: Map) -> None:
 
 
 def problems(tree: Map) -> list[ComposeError]:
-    """All violations of the schema, by line."""
-    found = [problem for error in _validator().iter_errors(tree) for problem in _explained(tree, error)]
-    found += _misspelt_limits(tree)
+    """The violations of the schema, by line. The search stops after _MAX_PROBLEMS."""
+    violations = (problem for error in _validator().iter_errors(tree) for problem in _explained(tree, error))
+    found = [*islice(violations, _MAX_PROBLEMS), *islice(_misspelt_limits(tree), _MAX_PROBLEMS)]
     return sorted(found, key=lambda error: (error.line, error.key, error.message))
 
 

@@ -9,6 +9,7 @@ from flota.specs.ineffective import clean_overlay
 from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
 from flota.specs.rules.network import check_network
 from flota.stacks.compose.files import read_bytes
+from flota.stacks.compose.limits import CONTENT, spend
 from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.encodings import warning_of_mark
@@ -115,6 +116,7 @@ def config_spec(
 
 
 def _check(word: str, spec: SecretSpec | ConfigSpec, entry: Map, location: SourceLocation) -> None:
+    spend(CONTENT, len(spec.data), location.place)
     with refusing(entry, location, FILE):
         check_file_head(word, spec)
     source = next(key for key in ("file", "environment", "content", GENERATE) if key in entry)

@@ -21,6 +21,7 @@ from flota.specs.syntax.log_options import normalize_sizes
 from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import is_traefik, left_to, routes_of_labels, traefik_labels, web_port
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
+from flota.stacks.compose.limits import limited
 from flota.stacks.compose.loading import Project, explained
 from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import collecting, note
@@ -45,6 +46,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, RestartPolicy
 
 
+@limited()
 def translate(project: Project, name: str, *, building: bool = False, preview: bool = False) -> Stack:
     """Convert a finished project to the stack `name`. For the flags, see `take_builds`. Raises ComposeError."""
     try:

@@ -67,6 +67,7 @@ def _found(
     paths: list[str], sources: list[Source], env_files: tuple[str, ...], profiles: tuple[str, ...]
 ) -> list[Finding]:
     """Return all structural errors in the files; otherwise the first other error; otherwise the lint findings."""
+    from flota.stacks.compose.limits import OverLimit, limited
     from flota.stacks.compose.loading import documents_of, project_folder, read_filled, with_env_files
     from flota.stacks.compose.swarm_values import compares_with_swarm
     from flota.stacks.compose.validation import problems
@@ -74,19 +75,24 @@ def _found(
     from flota.stacks.lint import Finding, find_all
     from flota.stacks.translation.stack import translate
 
-    errors, documents = [], []
+    errors: list[ComposeError] = []
+    documents = []
     try:
         environment = with_env_files(os.environ, project_folder(paths[0]), env_files)
     except ComposeError as error:
         raise CommandFailed(str(error)) from None
-    for source in documents_of(sources):
-        try:
-            document, _ = read_filled(source, environment)
-        except ComposeError as error:
-            errors.append(error)
-            continue
-        documents.append(document)
-        errors += problems(document)
+    try:
+        with limited():
+            for source in documents_of(sources):
+                try:
+                    documents.append(read_filled(source, environment)[0])
+                    errors += problems(documents[-1])
+                except OverLimit:
+                    raise
+                except ComposeError as error:
+                    errors.append(error)
+    except OverLimit as error:
+        errors = [error]
     if not errors:
         try:
             project = project_of(paths, sources, env_files, profiles)

@@ -1,15 +1,18 @@
-"""Limits the nesting of YAML while it is scanned.
+"""Limits the nesting and the size of YAML while it is parsed.
 
-ruamel.yaml's own limit applies too late: its scanner reads ahead, and spends time on each open bracket for each token.
+ruamel.yaml's limit of depth applies too late: its scanner reads ahead, and visits each open bracket for each token.
 """
 
 from typing import Any
 
 from ruamel.yaml import YAML
+from ruamel.yaml.composer import Composer, ComposerError
 from ruamel.yaml.scanner import Scanner, ScannerError
 
 MAX_DEPTH = 60
 TOO_DEEP = f"it is nested too deeply: at most {MAX_DEPTH} levels are read"
+MAX_NODES = 60_000
+TOO_LARGE = f"it is too large: at most {MAX_NODES:,} keys and values are read"
 
 
 class DepthLimitedScanner(Scanner):
@@ -22,8 +25,23 @@ class DepthLimitedScanner(Scanner):
         return super().fetch_more_tokens()
 
 
-def limited_parser(scanner: type[DepthLimitedScanner] = DepthLimitedScanner) -> YAML:
-    """Return a parser for YAML that a user has supplied."""
+class _CountingComposer(Composer):
+    """Raises ComposerError at the first key or value beyond `most`."""
+
+    count = 0
+    most = MAX_NODES
+
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        self.count += 1
+        if self.count > self.most:
+            raise ComposerError(problem=TOO_LARGE, problem_mark=self.parser.peek_event().start_mark)
+        return super().compose_node(parent, index)
+
+
+def limited_parser(scanner: type[DepthLimitedScanner] = DepthLimitedScanner, nodes: int = MAX_NODES) -> YAML:
+    """Return a parser for YAML that a user has supplied. Its `composer.count` is the number of nodes read."""
     parser = YAML(typ="safe", pure=True)
     parser.Scanner = scanner
+    parser.Composer = _CountingComposer
+    parser.composer.most = nodes
     return parser

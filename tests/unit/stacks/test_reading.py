@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as some
 
-from flota.stacks.compose.reading import MAX_DEPTH, MAX_VALUES, read_document, resolve
+from flota.stacks.compose.reading import MAX_DEPTH, read_document, resolve
 from flota.stacks.compose.tree import place_at, text_of
 from flota.stacks.errors import ComposeError
 from tests.unit.stacks.helpers import read
@@ -127,7 +127,7 @@ def test_invalid_yaml_is_a_one_line_error(text: str, said: str) -> None:
 def test_an_alias_bomb_is_refused() -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 12)]
-    with pytest.raises(ComposeError, match=f"with all aliases resolved it has more than {MAX_VALUES:,} values"):
+    with pytest.raises(ComposeError, match="more than 200,000 values after aliases"):
         read_document("\n".join(lines), "c.yml")
 
 
@@ -135,7 +135,7 @@ def test_an_alias_bomb_is_refused() -> None:
 def test_a_merge_key_bomb_is_refused() -> None:
     lines = ["a0: &a0 {" + ", ".join(f"k{n}: 1" for n in range(50)) + "}"]
     lines += [f"a{n}: &a{n} {{p: *a{n - 1}, q: *a{n - 1}, r: *a{n - 1}, <<: *a{n - 1}}}" for n in range(1, 15)]
-    with pytest.raises(ComposeError, match="with all aliases resolved"):
+    with pytest.raises(ComposeError, match="values after aliases"):
         read_document("\n".join(lines), "c.yml")
 
 
