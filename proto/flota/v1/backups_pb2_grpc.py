@@ -163,7 +163,7 @@ class BackupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UndoRestore(self, request, context):
-        """Puts back the data that a restore in place has replaced. The response has no backups. Feature level 6.
+        """Puts back the data that a restore in place has replaced. The response has no backups.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -909,7 +909,7 @@ class NodeBackupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ChangeKeys(self, request, context):
-        """Idempotent. Feature level 9.
+        """Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -929,7 +929,7 @@ class NodeBackupsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RequireFiles(self, request, context):
-        """Mounts the storage that the driver options name. FAILED_PRECONDITION if it has no files. Feature level 5.
+        """Mounts the storage that the driver options name. FAILED_PRECONDITION if it has no files.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

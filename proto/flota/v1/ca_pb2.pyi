@@ -105,9 +105,7 @@ class IssueNodeCertificateResponse(_message.Message):
 
     @_builtins.property
     def removed_members(self) -> Global___RemovedMembers:
-        """The former members of the issuer's Raft group. A demoted manager deletes its log only if it is among them. Absent
-        before 0.6.0.
-        """
+        """The former members of the issuer's Raft group. A demoted manager deletes its log only if it is among them."""
 
     def __init__(
         self,

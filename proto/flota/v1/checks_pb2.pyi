@@ -344,7 +344,7 @@ class CheckNodeResponse(_message.Message):
     def cuts(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckNodeResponse.Cut]: ...
     @_builtins.property
     def port_problems(self) -> _containers.RepeatedCompositeFieldContainer[_problems_pb2.Problem]:
-        """The conflicts of published ports with the node's own programs and firewalls. Leaders before 0.7.0 send none."""
+        """The conflicts of published ports with the node's own programs and firewalls."""
 
     def __init__(
         self,

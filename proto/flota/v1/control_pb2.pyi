@@ -363,7 +363,7 @@ Global___ListTasksResponse: _TypeAlias = ListTasksResponse  # noqa: Y015
 
 @_typing.final
 class ProcessOptions(_message.Message):
-    """ProcessOptions changes the process of a one-off task. Feature level 6."""
+    """ProcessOptions changes the process of a one-off task."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -411,8 +411,8 @@ class CreateRunTaskRequest(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
-    """An id or a name. With `volumes`, from feature level 10, `.SLOT` may follow, or `.NODE` for a global service. The
-    task then has that slot's templates and node, and the slot starts no task until it has ended.
+    """An id or a name. With `volumes`, `.SLOT` may follow, or `.NODE` for a global service. The task then has that slot's
+    templates and node, and the slot starts no task until it has ended.
     """
     tty: _builtins.bool
     stdin: _builtins.bool
@@ -634,7 +634,7 @@ class CreateServiceRequest(_message.Message):
     as_given: _builtins.bytes
     """From Docker's API: Service.as_given."""
     defers_ports: _builtins.bool
-    """For a stopped service that replaces one of Docker's: Service.defers_ports. It is ignored below feature level 10."""
+    """For a stopped service that replaces one of Docker's: Service.defers_ports."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     def __init__(
@@ -1107,7 +1107,7 @@ class ListProblemsResponse(_message.Message):
     DETAILED_FIELD_NUMBER: _builtins.int
     IS_DETAILED_FIELD_NUMBER: _builtins.int
     is_detailed: _builtins.bool
-    """False if the request did not ask for details, or the manager is of release 0.2.0."""
+    """False if the request did not ask for details."""
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListProblemsResponse.Problem]:
         """Summaries without the suggested remedies."""
@@ -1197,7 +1197,7 @@ class ListRoutesResponse(_message.Message):
         secret: _builtins.str
         """Name of its secret."""
         key_type: _builtins.str
-        """The object identifier of its key's algorithm, such as 1.2.840.10045.2.1 for ECDSA. Empty before 0.10.0."""
+        """The object identifier of its key's algorithm, such as 1.2.840.10045.2.1 for ECDSA."""
         @_builtins.property
         def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
         @_builtins.property
@@ -1442,7 +1442,7 @@ class NodeVerdict(_message.Message):
     def refusals(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeVerdict.Refusal]: ...
     @_builtins.property
     def score(self) -> Global___NodeVerdict.Score:
-        """Set for an eligible node, since 0.5.0."""
+        """Set for an eligible node."""
 
     def __init__(
         self,
@@ -1865,7 +1865,7 @@ class GetSecretRequest(_message.Message):
     CURRENT_FIELD_NUMBER: _builtins.int
     secret_id: _builtins.str
     current: _builtins.bool
-    """Resolve a plain name to its current version. Releases before 0.7.0 ignore it."""
+    """Resolve a plain name to its current version."""
     def __init__(
         self,
         *,
@@ -2077,7 +2077,7 @@ class GetConfigRequest(_message.Message):
     CURRENT_FIELD_NUMBER: _builtins.int
     config_id: _builtins.str
     current: _builtins.bool
-    """Resolve a plain name to its current version. Releases before 0.7.0 ignore it."""
+    """Resolve a plain name to its current version."""
     def __init__(
         self,
         *,
@@ -2780,7 +2780,7 @@ class WatchMessage(_message.Message):
     def version(self) -> _types_pb2.Version: ...
     @_builtins.property
     def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchMessage]:
-        """With in_batches: the changes, oldest first. No other field is set. Older managers send each change separately."""
+        """With in_batches: the changes, oldest first. No other field is set."""
 
     def __init__(
         self,

@@ -583,7 +583,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListPastProblems(self, request, context):
-        """The problems of the last week that the caller may see. Feature level 9.
+        """The problems of the last week that the caller may see.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -712,7 +712,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetStack(self, request, context):
-        """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it.
+        """Stacks (stack.proto). A run is accepted whole or not at all, and the leader executes it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

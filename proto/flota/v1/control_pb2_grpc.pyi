@@ -75,7 +75,7 @@ class ControlStub:
     ListProblems: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]
     """The problems that the caller may see, including pending, acknowledged and muted ones."""
     ListPastProblems: _grpc.UnaryUnaryMultiCallable[_problems_pb2.ListPastProblemsRequest, _problems_pb2.ListPastProblemsResponse]
-    """The problems of the last week that the caller may see. Feature level 9."""
+    """The problems of the last week that the caller may see."""
     GetSlowDisks: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetSlowDisksRequest, _control_pb2.GetSlowDisksResponse]
     """The slow disks that changes wait for. Ask for a stale read, to get an answer during an election too."""
     AcknowledgeProblems: _grpc.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]
@@ -99,7 +99,7 @@ class ControlStub:
     UpdateConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateConfigRequest, _control_pb2.UpdateConfigResponse]
     RemoveConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveConfigRequest, _control_pb2.RemoveConfigResponse]
     GetStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.GetStackRequest, _stack_pb2.GetStackResponse]
-    """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it."""
+    """Stacks (stack.proto). A run is accepted whole or not at all, and the leader executes it."""
     PlanStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]
     QueueForStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.QueueForStackRequest, _stack_pb2.QueueForStackResponse]
     ApplyStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]
@@ -169,7 +169,7 @@ class ControlAsyncStub(ControlStub):
     ListProblems: _aio.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]  # type: ignore[assignment]
     """The problems that the caller may see, including pending, acknowledged and muted ones."""
     ListPastProblems: _aio.UnaryUnaryMultiCallable[_problems_pb2.ListPastProblemsRequest, _problems_pb2.ListPastProblemsResponse]  # type: ignore[assignment]
-    """The problems of the last week that the caller may see. Feature level 9."""
+    """The problems of the last week that the caller may see."""
     GetSlowDisks: _aio.UnaryUnaryMultiCallable[_control_pb2.GetSlowDisksRequest, _control_pb2.GetSlowDisksResponse]  # type: ignore[assignment]
     """The slow disks that changes wait for. Ask for a stale read, to get an answer during an election too."""
     AcknowledgeProblems: _aio.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]  # type: ignore[assignment]
@@ -193,7 +193,7 @@ class ControlAsyncStub(ControlStub):
     UpdateConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateConfigRequest, _control_pb2.UpdateConfigResponse]  # type: ignore[assignment]
     RemoveConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveConfigRequest, _control_pb2.RemoveConfigResponse]  # type: ignore[assignment]
     GetStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.GetStackRequest, _stack_pb2.GetStackResponse]  # type: ignore[assignment]
-    """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it."""
+    """Stacks (stack.proto). A run is accepted whole or not at all, and the leader executes it."""
     PlanStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]  # type: ignore[assignment]
     QueueForStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.QueueForStackRequest, _stack_pb2.QueueForStackResponse]  # type: ignore[assignment]
     ApplyStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]  # type: ignore[assignment]
@@ -428,7 +428,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _problems_pb2.ListPastProblemsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_problems_pb2.ListPastProblemsResponse, _abc.Awaitable[_problems_pb2.ListPastProblemsResponse]]:
-        """The problems of the last week that the caller may see. Feature level 9."""
+        """The problems of the last week that the caller may see."""
 
     @_abc_1.abstractmethod
     def GetSlowDisks(
@@ -578,7 +578,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _stack_pb2.GetStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_stack_pb2.GetStackResponse, _abc.Awaitable[_stack_pb2.GetStackResponse]]:
-        """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it."""
+        """Stacks (stack.proto). A run is accepted whole or not at all, and the leader executes it."""
 
     @_abc_1.abstractmethod
     def PlanStack(

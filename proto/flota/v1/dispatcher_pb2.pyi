@@ -5,7 +5,7 @@ The protocol between a worker and the managers: sessions, task assignments and s
 
 A worker opens Session and takes the session id from the first message. It then sends heartbeats (the first one
 immediately), opens Assignments, and reports task status. If the first session message has takes_reports set, the
-worker sends everything over the Reports stream. Older workers and managers use a separate call for each report.
+worker sends everything over the Reports stream.
 
 The worker handles these errors in the same way for all calls:
 - UNAVAILABLE: there is no leader, or the leader changed. Retry on any manager, with a new session.
@@ -53,7 +53,7 @@ class SessionRequest(_message.Message):
     @_builtins.property
     def awake(self) -> _duration_pb2.Duration:
         """For how long the worker has run since a leader last answered it. If the node was silent for longer, it was paused.
-        Unset in a worker's first session, and before release 0.5.0.
+        Unset in a worker's first session.
         """
 
     def __init__(
@@ -110,7 +110,7 @@ class SessionMessage(_message.Message):
     log_space: _builtins.int
     """As in ClusterSpec."""
     leader_id: _builtins.str
-    """The leader's node ID. Empty from leaders before release 0.4.0."""
+    """The leader's node ID."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node:
         """The worker's own node object, with its desired role and availability."""
@@ -141,7 +141,7 @@ class SessionMessage(_message.Message):
 
     @_builtins.property
     def local_subnets(self) -> Global___LocalSubnets:
-        """Unset until the leader has computed them, and from older managers."""
+        """Unset until the leader has computed them."""
 
     @_builtins.property
     def log_retention(self) -> _duration_pb2.Duration:
@@ -273,12 +273,12 @@ class HeartbeatResponse(_message.Message):
 
     @_builtins.property
     def leader_time(self) -> _timestamp_pb2.Timestamp:
-        """The leader's clock when it answered. Unset before 0.3.0."""
+        """The leader's clock when it answered."""
 
     @_builtins.property
     def absent_nodes(self) -> Global___HeartbeatResponse.Nodes:
         """The nodes that are not DOWN, but whose heartbeats do not arrive. They cannot report the end of a task, so the other
-        nodes probe each of their tasks. Unset if there are too many to list, and before release 0.9.0.
+        nodes probe each of their tasks. Unset if there are too many to list.
         """
 
     def __init__(
@@ -499,13 +499,13 @@ class NetworkPeer(_message.Message):
     canary: _builtins.bool
     """The task is not ready, but the reverse proxy sends it a share of NetworkService.canary_percent."""
     stack: _builtins.str
-    """The stack of its service; empty = none, or a manager before 0.3.0."""
+    """The stack of its service; empty = none."""
     node_mac_suffix: _builtins.int
     """The last four bytes of the node's MAC address if the bytes derived from `vtep` collide with another node's;
     otherwise 0.
     """
     node_down: _builtins.bool
-    """Its node is DOWN. Other nodes end their flows to the task if it does not answer them either. Unset before 0.6.0."""
+    """Its node is DOWN. Other nodes end their flows to the task if it does not answer them either."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -518,7 +518,7 @@ class NetworkPeer(_message.Message):
 
     @_builtins.property
     def target_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """On the ingress network: as in Task. They take precedence over the ports in NetworkService. Unset before 0.5.0."""
+        """On the ingress network: as in Task. They take precedence over the ports in NetworkService."""
 
     @_builtins.property
     def closed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -616,13 +616,13 @@ class NetworkService(_message.Message):
     """On the ingress network: whether nodes report the requests of the service's routes, and the canaries' share of them."""
     canary_percent: _builtins.int
     answers_probes: _builtins.bool
-    """The service's tasks cannot filter packets, so an unanswered data path probe means packet loss. Unset before 0.3.0."""
+    """The service's tasks cannot filter packets, so an unanswered data path probe means packet loss."""
     stack: _builtins.str
     """As in NetworkPeer."""
     single_replica: _builtins.bool
-    """The service has at most one replica, which therefore resolves the service's names to itself. Unset before 0.4.0."""
+    """The service has at most one replica, which therefore resolves the service's names to itself."""
     holds_connections: _builtins.bool
-    """A planned change has left the service without a ready task, so new connections wait. Unset before 0.5.0."""
+    """A planned change has left the service without a ready task, so new connections wait."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -1017,7 +1017,7 @@ class ConfirmAssignmentsRequest(_message.Message):
     """The results_in of the newest message that the worker has applied."""
     @_builtins.property
     def cached_task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The withdrawn tasks whose addresses clients on this node may still have in their DNS caches. Unset before 0.5.0."""
+        """The withdrawn tasks whose addresses clients on this node may still have in their DNS caches."""
 
     def __init__(
         self,

@@ -403,7 +403,7 @@ class DispatcherServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetKeptVolumes(self, request, context):
-        """The volumes that a prune must keep, because their states differ from those on other nodes. From 0.7.0 on.
+        """The volumes that a prune must keep, because their states differ from those on other nodes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -417,14 +417,14 @@ class DispatcherServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RaiseImageCheckpoint(self, request, context):
-        """Raises and returns the caller's Node.image_checkpoint. Since 0.6.0.
+        """Raises and returns the caller's Node.image_checkpoint.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordRemovedImages(self, request, context):
-        """Adds images to the caller's Node.removed_images. Feature level 12.
+        """Adds images to the caller's Node.removed_images.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -5,7 +5,7 @@ The protocol between a worker and the managers: sessions, task assignments and s
 
 A worker opens Session and takes the session id from the first message. It then sends heartbeats (the first one
 immediately), opens Assignments, and reports task status. If the first session message has takes_reports set, the
-worker sends everything over the Reports stream. Older workers and managers use a separate call for each report.
+worker sends everything over the Reports stream.
 
 The worker handles these errors in the same way for all calls:
 - UNAVAILABLE: there is no leader, or the leader changed. Retry on any manager, with a new session.
@@ -162,13 +162,13 @@ class DispatcherStub:
     GetVolumeUsers: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.GetVolumeUsersRequest, _dispatcher_pb2.GetVolumeUsersResponse]
     """Returns the services that use the caller's volumes. The node must not remove those volumes."""
     GetKeptVolumes: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.GetKeptVolumesRequest, _dispatcher_pb2.GetKeptVolumesResponse]
-    """The volumes that a prune must keep, because their states differ from those on other nodes. From 0.7.0 on."""
+    """The volumes that a prune must keep, because their states differ from those on other nodes."""
     GetNeededImages: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]
     """Returns which of the caller's images are still needed and must not be removed."""
     RaiseImageCheckpoint: _grpc.UnaryUnaryMultiCallable[_images_pb2.RaiseImageCheckpointRequest, _images_pb2.RaiseImageCheckpointResponse]
-    """Raises and returns the caller's Node.image_checkpoint. Since 0.6.0."""
+    """Raises and returns the caller's Node.image_checkpoint."""
     RecordRemovedImages: _grpc.UnaryUnaryMultiCallable[_images_pb2.RecordRemovedImagesRequest, _images_pb2.RecordRemovedImagesResponse]
-    """Adds images to the caller's Node.removed_images. Feature level 12."""
+    """Adds images to the caller's Node.removed_images."""
     GetImageAccess: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetImageAccessRequest, _images_pb2.GetImageAccessResponse]
     """Returns whether a node that requests an image from the caller is allowed to have it."""
     ReportClone: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.ReportCloneRequest, _dispatcher_pb2.ReportCloneResponse]
@@ -228,13 +228,13 @@ class DispatcherAsyncStub(DispatcherStub):
     GetVolumeUsers: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.GetVolumeUsersRequest, _dispatcher_pb2.GetVolumeUsersResponse]  # type: ignore[assignment]
     """Returns the services that use the caller's volumes. The node must not remove those volumes."""
     GetKeptVolumes: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.GetKeptVolumesRequest, _dispatcher_pb2.GetKeptVolumesResponse]  # type: ignore[assignment]
-    """The volumes that a prune must keep, because their states differ from those on other nodes. From 0.7.0 on."""
+    """The volumes that a prune must keep, because their states differ from those on other nodes."""
     GetNeededImages: _aio.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]  # type: ignore[assignment]
     """Returns which of the caller's images are still needed and must not be removed."""
     RaiseImageCheckpoint: _aio.UnaryUnaryMultiCallable[_images_pb2.RaiseImageCheckpointRequest, _images_pb2.RaiseImageCheckpointResponse]  # type: ignore[assignment]
-    """Raises and returns the caller's Node.image_checkpoint. Since 0.6.0."""
+    """Raises and returns the caller's Node.image_checkpoint."""
     RecordRemovedImages: _aio.UnaryUnaryMultiCallable[_images_pb2.RecordRemovedImagesRequest, _images_pb2.RecordRemovedImagesResponse]  # type: ignore[assignment]
-    """Adds images to the caller's Node.removed_images. Feature level 12."""
+    """Adds images to the caller's Node.removed_images."""
     GetImageAccess: _aio.UnaryUnaryMultiCallable[_images_pb2.GetImageAccessRequest, _images_pb2.GetImageAccessResponse]  # type: ignore[assignment]
     """Returns whether a node that requests an image from the caller is allowed to have it."""
     ReportClone: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.ReportCloneRequest, _dispatcher_pb2.ReportCloneResponse]  # type: ignore[assignment]
@@ -381,7 +381,7 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.GetKeptVolumesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.GetKeptVolumesResponse, _abc.Awaitable[_dispatcher_pb2.GetKeptVolumesResponse]]:
-        """The volumes that a prune must keep, because their states differ from those on other nodes. From 0.7.0 on."""
+        """The volumes that a prune must keep, because their states differ from those on other nodes."""
 
     @_abc_1.abstractmethod
     def GetNeededImages(
@@ -397,7 +397,7 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request: _images_pb2.RaiseImageCheckpointRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_images_pb2.RaiseImageCheckpointResponse, _abc.Awaitable[_images_pb2.RaiseImageCheckpointResponse]]:
-        """Raises and returns the caller's Node.image_checkpoint. Since 0.6.0."""
+        """Raises and returns the caller's Node.image_checkpoint."""
 
     @_abc_1.abstractmethod
     def RecordRemovedImages(
@@ -405,7 +405,7 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request: _images_pb2.RecordRemovedImagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_images_pb2.RecordRemovedImagesResponse, _abc.Awaitable[_images_pb2.RecordRemovedImagesResponse]]:
-        """Adds images to the caller's Node.removed_images. Feature level 12."""
+        """Adds images to the caller's Node.removed_images."""
 
     @_abc_1.abstractmethod
     def GetImageAccess(

@@ -69,7 +69,7 @@ class Finding(_message.Message):
     """For showing findings of one kind as a list: the text that they share, and this one's entry in the list."""
     item: _builtins.str
     code: _builtins.str
-    """Identifies the kind for programs, whatever its wording. Empty for most kinds, and from leaders before 0.8.0."""
+    """Identifies the kind for programs, whatever its wording. Empty for most kinds."""
     @_builtins.property
     def location(self) -> Global___FileLocation:
         """Unset if the change does not come from a file."""
@@ -96,7 +96,7 @@ Global___Finding: _TypeAlias = Finding  # noqa: Y015
 
 @_typing.final
 class Findings(_message.Message):
-    """The most severe come first. Leaders before 0.5.0 leave fields of this type unset."""
+    """The most severe come first."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -469,7 +469,7 @@ class FollowStatus(_message.Message):
 
     @_builtins.property
     def notes(self) -> _containers.RepeatedCompositeFieldContainer[_findings_pb2.Finding]:
-        """The notes that its deploy was the first to have. Feature level 7; they are in `warnings` below that."""
+        """The notes that its deploy was the first to have."""
 
     @_builtins.property
     def mixed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -583,7 +583,7 @@ class FollowedStack(_message.Message):
     def status(self) -> Global___FollowStatus: ...
     @_builtins.property
     def replaced_variables(self) -> Global___FollowedStack.ReplacedVariables:
-        """Feature level 12. Withheld from clients."""
+        """Withheld from clients."""
 
     def __init__(
         self,

@@ -300,7 +300,7 @@ class GetNeededImagesRequest(_message.Message):
     for_users: _builtins.bool
     """Answer with `users` instead of `references`."""
     recent_only: _builtins.bool
-    """Leave out what only revisions before the previous one need. It is ignored below feature level 12."""
+    """Leave out what only revisions before the previous one need."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Image ids, digests (sha256:…), and fully qualified names with tags."""
@@ -660,7 +660,7 @@ class ReadLayerRequest(_message.Message):
     image_id: _builtins.str
     """The image to which the layer belongs."""
     accepts_compressed: _builtins.bool
-    """The caller understands compressed parts. Nodes before 0.9.0 neither ask for them nor send them."""
+    """The caller understands compressed parts."""
     def __init__(
         self,
         *,

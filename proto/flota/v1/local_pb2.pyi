@@ -463,7 +463,7 @@ class InfoResponse(_message.Message):
     is_clone: _builtins.bool
     """This machine runs from a copy of another node's disk, and is excluded from the swarm. `error` has the details."""
     lacks_session: _builtins.bool
-    """In STATE_ACTIVE: `error` says why the worker has no session with a manager. Daemons before 0.6.0 never set it."""
+    """In STATE_ACTIVE: `error` says why the worker has no session with a manager."""
     local_manager: _builtins.str
     """The host:port at which this machine reaches its own manager without a network; empty on a worker."""
     @_builtins.property
@@ -1393,7 +1393,7 @@ class KeepImageRequest(_message.Message):
     image_id: _builtins.str
     """For an image that no registry has: the digest (sha256:…) of its configuration."""
     service_id: _builtins.str
-    """In place of image_id: the service for which the image is kept. Feature level 7."""
+    """In place of image_id: the service for which the image is kept."""
     registry_auth: _builtins.str
     """The service's credentials, in case no other node has the image for this node's platform."""
     def __init__(
@@ -1882,7 +1882,7 @@ class GetDiskUsageResponse(_message.Message):
     """The usage and size of the whole file system that contains the state directory."""
     disk_total: _builtins.int
     has_items: _builtins.bool
-    """False for workers before 0.3.0, which send no items."""
+    """Always true. Clients of 0.10.0 read `items` only if it is set."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___DiskItem]:
         """A breakdown of `volumes`, `logs` and `containers`."""
@@ -2112,7 +2112,7 @@ class ListVolumesRequest(_message.Message):
     project: _builtins.str
     """Also report whether this Compose project has returned to the node's Docker, and runs there."""
     without_holes: _builtins.bool
-    """With `sizes`: do not count the holes of sparse files. Workers before 0.10.0 count them."""
+    """With `sizes`: do not count the holes of sparse files."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """List only these volumes; empty = all."""
@@ -2142,12 +2142,12 @@ class ListVolumesResponse(_message.Message):
     HELD_BY_DOCKER_FIELD_NUMBER: _builtins.int
     DOCKER_RUNS_PROJECT_FIELD_NUMBER: _builtins.int
     docker_runs_project: _builtins.bool
-    """The request's project was handed back, and Docker runs it. Workers before 0.10.0 do not report this."""
+    """The request's project was handed back, and Docker runs it."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Volume]: ...
     @_builtins.property
     def held_by_docker(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """With asks_docker: those of `names` that Docker has. Empty if Docker does not answer, and from workers before 0.8.0."""
+        """With asks_docker: those of `names` that Docker has. Empty if Docker does not answer."""
 
     def __init__(
         self,
@@ -2713,7 +2713,7 @@ class PrefetchImagesRequest(_message.Message):
     service_id: _builtins.str
     """The service whose images these are."""
     inspects_only: _builtins.bool
-    """Read only the configuration of the first image. Workers before 0.8.0 fetch the images instead."""
+    """Read only the configuration of the first image."""
     asks_for_progress: _builtins.bool
     """Without references: ask how far another call for this service has got."""
     @_builtins.property
@@ -2746,7 +2746,7 @@ class PrefetchImagesResponse(_message.Message):
     has_health_check: _builtins.bool
     """With `inspects_only`: the image has a HEALTHCHECK."""
     received_bytes: _builtins.int
-    """With `asks_for_progress`: the bytes that have arrived. Workers before 0.9.0 report none."""
+    """With `asks_for_progress`: the bytes that have arrived."""
     def __init__(
         self,
         *,

@@ -49,7 +49,7 @@ class LogSelector(_message.Message):
     STACK_FIELD_NUMBER: _builtins.int
     TASK_NAME_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
-    """Selecting by name also finds the logs of deleted tasks, and requires LogOptions.archived. Feature level 5."""
+    """Selecting by name also finds the logs of deleted tasks, and requires LogOptions.archived."""
     stack: _builtins.str
     task_name: _builtins.str
     """SERVICE.SLOT, a task's id or its first 12 characters, or both with a dot between them."""
@@ -99,17 +99,17 @@ class LogOptions(_message.Message):
     access: _builtins.bool
     """Return the reverse proxies' access logs for the selected services, instead of the tasks' output."""
     archived: _builtins.bool
-    """Include the logs of removed tasks, which requires querying all nodes. Feature level 5."""
+    """Include the logs of removed tasks, which requires querying all nodes."""
     text: _builtins.str
-    """Only lines that contain this text, each in one message; `tail` counts these. Feature level 5."""
+    """Only lines that contain this text, each in one message; `tail` counts these."""
     ignore_case: _builtins.bool
     """`text` matches ASCII letters of either case, and `search` all letters."""
     resumable: _builtins.bool
     """The subscriber will resume a stream that breaks. It gets an empty message when the stream is open, and `starts`."""
     tail_in_range: _builtins.bool
-    """Count `tail` back from `until`, also without a search. Workers before feature level 6 ignore it."""
+    """Count `tail` back from `until`, also without a search."""
     previews: _builtins.bool
-    """With follow and without a search: also send LogMessage.preview. Workers before 0.7.0 ignore it."""
+    """With follow and without a search: also send LogMessage.preview."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -122,11 +122,11 @@ class LogOptions(_message.Message):
 
     @_builtins.property
     def resume(self) -> Global___LogResume:
-        """Set when a stream continues one that broke. Workers before feature level 5 ignore it."""
+        """Set when a stream continues one that broke."""
 
     @_builtins.property
     def search(self) -> Global___LogSearch:
-        """Instead of `text`, for a search that one literal text cannot express, and for access logs. Feature level 6."""
+        """Instead of `text`, for a search that one literal text cannot express, and for access logs."""
 
     def __init__(
         self,
@@ -298,11 +298,11 @@ class LogMessage(_message.Message):
     data: _builtins.bytes
     """One line, or a part of a long one, with its newline if it had one."""
     ordinal: _builtins.int
-    """Lines that were written at once share a timestamp. This numbers them from 1; the numbers depend on the
-    streams and the search. Workers before feature level 5 send 0.
+    """Lines that were written at once share a timestamp. This numbers them from 1; the numbers depend on the streams and
+    the search.
     """
     unfinished: _builtins.bool
-    """Without follow: the task still runs, and `data` does not end its line. Unset before 0.6.0."""
+    """Without follow: the task still runs, and `data` does not end its line."""
     preview: _builtins.bool
     """`data` is the text so far of a slow line, such as a prompt. The stream's next message begins with it again."""
     @_builtins.property
@@ -376,8 +376,8 @@ class SubscribeLogsMessage(_message.Message):
 
     @_builtins.property
     def missing_nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogMessage]:
-        """For clients that can only show lines: a line of standard error for each node whose lines are missing, in the context
-        of a selected task. With follow, a node that returns within seconds gets none. Unset before 0.7.0.
+        """For clients that can only show lines: a line of standard error for each node whose lines are missing, in the
+        context of a selected task. With follow, a node that returns within seconds gets none.
         """
 
     def __init__(

@@ -130,7 +130,7 @@ class LogBrokerServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetLogCollectors(self, request, context):
-        """Called by a worker that cannot deliver the lines of ended tasks. Since 0.7.0.
+        """Called by a worker that cannot deliver the lines of ended tasks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -68,7 +68,7 @@ class LogBrokerStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LogBrokerAsyncStub: ...
     GetLogCollectors: _grpc.UnaryUnaryMultiCallable[_logs_pb2.GetLogCollectorsRequest, _logs_pb2.GetLogCollectorsResponse]
-    """Called by a worker that cannot deliver the lines of ended tasks. Since 0.7.0."""
+    """Called by a worker that cannot deliver the lines of ended tasks."""
     ListenSubscriptions: _grpc.UnaryStreamMultiCallable[_logs_pb2.ListenSubscriptionsRequest, _logs_pb2.SubscriptionMessage]
     """Streams subscriptions to a worker that may have the selected logs. A selected service covers its current tasks on
     the worker and, with follow, later ones. A node's second stream closes its first. When a stream ends, so do its
@@ -81,7 +81,7 @@ class LogBrokerStub:
 class LogBrokerAsyncStub(LogBrokerStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetLogCollectors: _aio.UnaryUnaryMultiCallable[_logs_pb2.GetLogCollectorsRequest, _logs_pb2.GetLogCollectorsResponse]  # type: ignore[assignment]
-    """Called by a worker that cannot deliver the lines of ended tasks. Since 0.7.0."""
+    """Called by a worker that cannot deliver the lines of ended tasks."""
     ListenSubscriptions: _aio.UnaryStreamMultiCallable[_logs_pb2.ListenSubscriptionsRequest, _logs_pb2.SubscriptionMessage]  # type: ignore[assignment]
     """Streams subscriptions to a worker that may have the selected logs. A selected service covers its current tasks on
     the worker and, with follow, later ones. A node's second stream closes its first. When a stream ends, so do its
@@ -97,7 +97,7 @@ class LogBrokerServicer(metaclass=_abc_1.ABCMeta):
         request: _logs_pb2.GetLogCollectorsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_logs_pb2.GetLogCollectorsResponse, _abc.Awaitable[_logs_pb2.GetLogCollectorsResponse]]:
-        """Called by a worker that cannot deliver the lines of ended tasks. Since 0.7.0."""
+        """Called by a worker that cannot deliver the lines of ended tasks."""
 
     @_abc_1.abstractmethod
     def ListenSubscriptions(

@@ -223,7 +223,7 @@ class NodeDescription(_message.Message):
     renumbers_networks: _builtins.bool
     """The worker supports Network.retired."""
     boot_id: _builtins.str
-    """A random id that changes at every boot, and so distinguishes machines with a cloned disk. Empty for older workers."""
+    """A random id that changes at every boot, and so distinguishes machines with a cloned disk."""
     moved_at: _builtins.int
     """When the node's address last changed (Unix seconds); 0 = never, or the node advertises a DNS name."""
     hardware_id: _builtins.str
@@ -231,17 +231,17 @@ class NodeDescription(_message.Message):
     confirmed_at: _builtins.int
     """When a user confirmed that this machine is the node, after it was refused as a clone (Unix seconds); 0 = never."""
     system_reserve_bytes: _builtins.int
-    """The part of resources.memory_bytes that is kept for the system and flota. Workers before 0.3.0 keep none."""
+    """The part of resources.memory_bytes that is kept for the system and flota."""
     enforces_policy: _builtins.bool
     """Its worker enforces allow_from, and the allow of published ports."""
     reboot_required: _builtins.bool
-    """The file /run/reboot-required exists. Workers before 0.3.0 do not report this."""
+    """The file /run/reboot-required exists."""
     can_reboot: _builtins.bool
     """Its daemon has a reboot command, and its worker answers NodeReboots."""
     installs_packages: _builtins.bool
-    """apt or dpkg is running on the machine. Workers before 0.3.0 do not report this."""
+    """apt or dpkg is running on the machine."""
     ip_forward_off: _builtins.bool
-    """The sysctl net.ipv4.ip_forward is 0. Workers before 0.8.0 do not report this."""
+    """The sysctl net.ipv4.ip_forward is 0."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -256,7 +256,7 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def removed_volumes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.RemovedVolume]:
-        """The volumes that users have removed most recently. Feature level 5."""
+        """The volumes that users have removed most recently."""
 
     @_builtins.property
     def tunnel_keys(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.TunnelKey]:
@@ -283,13 +283,11 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def network_devices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the node's network devices, including lo and excluding per-container devices (network_devices.py).
-        Empty for older workers, which do not report them.
-        """
+        """The names of the node's network devices, including lo and excluding per-container devices (network_devices.py)."""
 
     @_builtins.property
     def reach(self) -> Global___NodeReach:
-        """How other nodes reach it (node_reach.py); unset = an older worker."""
+        """How other nodes reach it (node_reach.py)."""
 
     @_builtins.property
     def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -301,7 +299,7 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCondition]:
-        """The node's persistent failures, sorted by code and subject. Workers before 0.3.0 report none."""
+        """The node's persistent failures, sorted by code and subject."""
 
     @_builtins.property
     def closed_published_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -309,19 +307,19 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def listeners(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeListener]:
-        """The machine's own listeners that a published port could hide, sorted by port. Workers before 0.6.0 report none."""
+        """The machine's own listeners that a published port could hide, sorted by port."""
 
     @_builtins.property
     def bypassed_ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___BypassedPorts]:
-        """The ports that the machine's own firewalls close, but not once they are published. Workers before 0.7.0 report none."""
+        """The ports that the machine's own firewalls close, but not once they are published."""
 
     @_builtins.property
     def proxy_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The ports on which the node's reverse proxy answers. Workers before 0.7.0 report none."""
+        """The ports on which the node's reverse proxy answers."""
 
     @_builtins.property
     def handed_back(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The Compose projects that have returned to this node's Docker after a take-over. From 0.10.0 on."""
+        """The Compose projects that have returned to this node's Docker after a take-over."""
 
     def __init__(
         self,
@@ -466,9 +464,9 @@ class NodeCondition(_message.Message):
     cause: _builtins.str
     """One line, usually the error message."""
     degraded: _builtins.bool
-    """The subject is impaired but still works, so the problem is at most a warning. Unset before 0.4.0."""
+    """The subject is impaired but still works, so the problem is at most a warning."""
     service_id: _builtins.str
-    """The service that has the condition, if it belongs to one. Unset before 0.4.0."""
+    """The service that has the condition, if it belongs to one."""
     def __init__(
         self,
         *,
@@ -570,9 +568,7 @@ class NodeUsage(_message.Message):
     containers: _builtins.int
     """The number of running containers."""
     round_trip_ms: _builtins.int
-    """The time between a heartbeat and its answer: the shortest of the last three, at most 5000. It is 0 on a LAN, and
-    before release 0.9.0.
-    """
+    """The time between a heartbeat and its answer: the shortest of the last three, at most 5000. It is 0 on a LAN."""
     @_builtins.property
     def measured_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -682,7 +678,7 @@ class NodeStatus(_message.Message):
     daemon_stopped: _builtins.bool
     """With `may_serve`: the daemon stopped gracefully and has not returned, so the containers probably still run."""
     round_trip_ms: _builtins.int
-    """A rough value of NodeUsage.round_trip_ms, for the next leader. It is 0 unless the node is far. Feature level 11."""
+    """A rough value of NodeUsage.round_trip_ms, for the next leader. It is 0 unless the node is far."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When the node entered this state."""
@@ -961,13 +957,11 @@ class Node(_message.Message):
 
     @_builtins.property
     def former_confirmations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The values of NodeDescription.confirmed_at that its former machines had, the earliest first. Feature level 5."""
+        """The values of NodeDescription.confirmed_at that its former machines had, the earliest first."""
 
     @_builtins.property
     def obsolete_copies(self) -> _containers.MessageMap[_builtins.str, _timestamp_pb2.Timestamp]:
-        """The node's copies of volumes that a user has removed, as name → created_at. No task waits for them. Feature level
-        5.
-        """
+        """The node's copies of volumes that a user has removed, as name → created_at. No task waits for them."""
 
     @_builtins.property
     def kept_volume_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -975,12 +969,10 @@ class Node(_message.Message):
 
     @_builtins.property
     def reboot(self) -> _reboots_pb2.NodeReboot:
-        """The node's entry in the reboot queue, or the result of its last reboot. Feature level 5."""
+        """The node's entry in the reboot queue, or the result of its last reboot."""
 
     @_builtins.property
-    def removed_images(self) -> Global___RemovedImages:
-        """Feature level 12."""
-
+    def removed_images(self) -> Global___RemovedImages: ...
     def __init__(
         self,
         *,
@@ -1374,16 +1366,16 @@ class Service(_message.Message):
     restored: _builtins.bool
     """A stack's rollback has restored this version. It has run before, so it does not wait for jobs to complete."""
     takes_additions: _builtins.bool
-    """Whether a deploy applies StackSpec.additions. Set for services that were created at feature level 7 or later."""
+    """Whether a deploy applies StackSpec.additions. Set for services that were created by release 0.5.0 or later."""
     standing: Global___Service.Standing.ValueType
     """What was known about the current version at the last change of the spec. Only a proven version becomes
-    `previous_spec`. Feature level 7.
+    `previous_spec`.
     """
     previous_standing: Global___Service.Standing.ValueType
-    """The standing of `previous_spec`: UNPROVEN if a rollback has interrupted its update. Feature level 7."""
+    """The standing of `previous_spec`: UNPROVEN if a rollback has interrupted its update."""
     defers_ports: _builtins.bool
-    """`migrate` created the service stopped while Docker published one of its ingress ports, and it was not started since.
-    Its ports are reserved, but the nodes do not publish them, so Docker keeps serving. Feature level 10.
+    """`migrate` created the service stopped while Docker published one of its ingress ports, and it was not started
+    since. Its ports are reserved, but the nodes do not publish them, so Docker keeps serving.
     """
     written_by_operator: _builtins.bool
     """Whether an operator has ever written its spec. Releases before 0.10.0 do not set it."""
@@ -1462,7 +1454,7 @@ class Service(_message.Message):
 
     @_builtins.property
     def recovery_hold(self) -> _recovery_pb2.RecoveryHold:
-        """Set until a recovery has restored its volumes and its image. Feature level 5."""
+        """Set until a recovery has restored its volumes and its image."""
 
     @_builtins.property
     def name_claims(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -1477,7 +1469,7 @@ class Service(_message.Message):
     @_builtins.property
     def explicit_monitors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"update" and "rollback", if the user gave a monitor time that equals the default. The spec cannot tell, because it
-        has its defaults written out. Feature level 7.
+        has its defaults written out.
         """
 
     def __init__(
@@ -1961,7 +1953,7 @@ class Task(_message.Message):
     restart policy allows. It holds up the service's other moves until it has lasted.
     """
     resumed_index: _builtins.int
-    """The task's position in the order of `Meta.created_index` since `resumed_at`; 0 before feature level 5."""
+    """The task's position in the order of `Meta.created_index` since `resumed_at`; 0 before release 0.3.0."""
     health_host: _builtins.str
     """---- Readiness ----
 
@@ -1969,7 +1961,7 @@ class Task(_message.Message):
     """
     declares_ports: _builtins.bool
     """`awaited_ports` are those of its service's `wait_for_ports`, and no guess. It stays STARTING until all are open.
-    With `must_listen`, it is ready only while they stay open. Workers before 0.8.0 take them for a guess.
+    With `must_listen`, it is ready only while they stay open.
     """
     must_listen: _builtins.bool
     """Its version has yet to serve. It stays STARTING for as long as it listens on none of the published or routed
@@ -1998,9 +1990,7 @@ class Task(_message.Message):
     runs_only_steps: _builtins.bool
     """The task completes after its pre_start steps, and its main program is never started."""
     in_stack_cgroup: _builtins.bool
-    """The task's container runs in the control group of its stack, where a downgraded worker would not find it. Feature
-    level 6.
-    """
+    """The task's container runs in the control group of its stack, where a downgraded worker would not find it."""
     keeps_affinities: _builtins.bool
     """The task moves if it breaks an affinity. Unset if it got its constraints before 0.5.0, so an upgrade moves nothing."""
     slice_ends: _builtins.bool
@@ -2029,7 +2019,7 @@ class Task(_message.Message):
     def running_since_on_node(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def download_advanced_at(self) -> _timestamp_pb2.Timestamp:
-        """When the managers last learned that a slow download of the task's image has advanced. Feature level 11."""
+        """When the managers last learned that a slow download of the task's image has advanced."""
 
     @_builtins.property
     def unhealthy_at_on_node(self) -> _timestamp_pb2.Timestamp:
@@ -2085,7 +2075,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def confirmation_asked_at(self) -> _timestamp_pb2.Timestamp:
-        """When the leader asked the task's node whether it still runs; unset once the node has answered. Feature level 5."""
+        """When the leader asked the task's node whether it still runs; unset once the node has answered."""
 
     @_builtins.property
     def confirmed_until(self) -> _timestamp_pb2.Timestamp:
@@ -2107,13 +2097,11 @@ class Task(_message.Message):
 
     @_builtins.property
     def ipv4_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The published or routed ports at which its service has accepted IPv4. An IPv6-only socket does not count there.
-        Since 0.9.0.
-        """
+        """The published or routed ports at which its service has accepted IPv4. An IPv6-only socket does not count there."""
 
     @_builtins.property
     def earlier_listeners(self) -> Global___EarlierListeners:
-        """Unset if no earlier task has listened, or if the service declares its ports. Since 0.9.0."""
+        """Unset if no earlier task has listened, or if the service declares its ports."""
 
     @_builtins.property
     def predecessor_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -2132,7 +2120,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def late_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """ContainerStatus.late_ports of the task that it replaces. Since 0.8.0."""
+        """ContainerStatus.late_ports of the task that it replaces."""
 
     @_builtins.property
     def existing_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2142,11 +2130,11 @@ class Task(_message.Message):
 
     @_builtins.property
     def expected_volumes(self) -> _containers.MessageMap[_builtins.str, _types_pb2.VolumeLineage]:
-        """By volume name: the data that each volume must hold. Feature level 5."""
+        """By volume name: the data that each volume must hold."""
 
     @_builtins.property
     def backup_searches(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupSearch]:
-        """The results of searching the backup targets for volumes that no node has. Feature level 5."""
+        """The results of searching the backup targets for volumes that no node has."""
 
     @_builtins.property
     def bind_search(self) -> Global___BindSearch:
@@ -2161,7 +2149,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def one_off(self) -> Global___OneOff:
-        """Set for the tasks of `flota run` and `flota debug`. Feature level 5."""
+        """Set for the tasks of `flota run` and `flota debug`."""
 
     @_builtins.property
     def image_limits(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -2172,9 +2160,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def allow_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The service's allow_from when the task was created. Nodes enforce the current list (NetworkService.allow_from).
-        Feature level 5.
-        """
+        """The service's allow_from when the task was created. Nodes enforce the current list (NetworkService.allow_from)."""
 
     def __init__(
         self,
@@ -2318,7 +2304,7 @@ class OneOff(_message.Message):
     """For a debug task: the task whose user, network namespace and PID namespace it shares."""
     replica_slot: _builtins.int
     """Set for a maintenance task: the slot whose templates and storage it has. 0 for a global service, whose slot is the
-    task's node. Feature level 10.
+    task's node.
     """
     user: _builtins.str
     """The user who created the task. Empty for root, and before release 0.10.0."""
@@ -2410,8 +2396,8 @@ class Network(_message.Message):
     renumbering: _builtins.int
     """The last Renumbering.number that was applied to the network."""
     keeps_ipv6: _builtins.bool
-    """It has IPv6 also where the MTU between nodes leaves less than 1280 bytes: nodes fragment the outer packets.
-    Decided when it is created. Feature level 5.
+    """It has IPv6 also where the MTU between nodes leaves less than 1280 bytes: nodes fragment the outer packets. Decided
+    when it is created.
     """
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
@@ -2874,7 +2860,7 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def recovery(self) -> _recovery_pb2.Recovery:
-        """Set in a swarm that `flota recover` has restored. Feature level 5."""
+        """Set in a swarm that `flota recover` has restored."""
 
     def __init__(
         self,
@@ -3091,7 +3077,7 @@ class VolumeMove(_message.Message):
     start_failure: _builtins.str
     """Why a task did not become ready on the target. In PHASE_DONE, the volumes could not go back."""
     returning: _builtins.bool
-    """The volumes are going back after a start failure. Source and target are swapped until the move ends. Feature level 5."""
+    """The volumes are going back after a start failure. Source and target are swapped until the move ends."""
     is_slow_line: _builtins.bool
     """The sender has reported a slow line, so a new leader also resumes the move after an interruption."""
     @_builtins.property
@@ -3110,7 +3096,7 @@ class VolumeMove(_message.Message):
 
     @_builtins.property
     def stopped(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeMove.Slot]:
-        """The slots that were running. The move succeeds when all of them are ready on the target. Feature level 5."""
+        """The slots that were running. The move succeeds when all of them are ready on the target."""
 
     @_builtins.property
     def ready_at(self) -> _timestamp_pb2.Timestamp:
@@ -3244,7 +3230,7 @@ class VolumeHome(_message.Message):
     are_copies_gone: _builtins.bool
     """The home is lost, and the nodes of `copies` have all answered that they have no complete state."""
     resumed_epoch: _builtins.int
-    """The epoch that began when on-loss=copy last went on from such a home, and that time. Feature level 9."""
+    """The epoch that began when on-loss=copy last went on from such a home, and that time."""
     lineage_node_id: _builtins.str
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
@@ -3277,14 +3263,14 @@ class VolumeHome(_message.Message):
     @_builtins.property
     def later_states(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
         """The states on other nodes that have writes which the home lacks, latest first. Their times are by those nodes'
-        clocks. Feature level 8.
+        clocks.
         """
 
     @_builtins.property
     def resumed_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def lineage(self) -> _types_pb2.VolumeLineage:
-        """The newest state of the data that a node has reported, and that node. Unset until a task has used it. Feature level 5."""
+        """The newest state of the data that a node has reported, and that node. Unset until a task has used it."""
 
     @_builtins.property
     def replaced_created_at(self) -> _containers.RepeatedCompositeFieldContainer[_timestamp_pb2.Timestamp]:
@@ -3338,7 +3324,7 @@ Global___VolumeHome: _TypeAlias = VolumeHome  # noqa: Y015
 
 @_typing.final
 class RestoreTest(_message.Message):
-    """RestoreTest is the outcome of the restore tests of a backup series, or of a volume's copies. Feature level 5."""
+    """RestoreTest is the outcome of the restore tests of a backup series, or of a volume's copies."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3391,7 +3377,7 @@ Global___RestoreTest: _TypeAlias = RestoreTest  # noqa: Y015
 
 @_typing.final
 class VolumeRestore(_message.Message):
-    """VolumeRestore is an in-place restore. The homes of a backup set share one VolumeRestore. Feature level 5."""
+    """VolumeRestore is an in-place restore. The homes of a backup set share one VolumeRestore."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3442,7 +3428,7 @@ class VolumeSwap(_message.Message):
     kept: _builtins.str
     """The new volume that gets the former data."""
     undo: _builtins.bool
-    """`restored` is the `kept` volume of an earlier swap. Feature level 6."""
+    """`restored` is the `kept` volume of an earlier swap."""
     def __init__(
         self,
         *,
@@ -3461,7 +3447,7 @@ Global___VolumeSwap: _TypeAlias = VolumeSwap  # noqa: Y015
 
 @_typing.final
 class BindHome(_message.Message):
-    """BindHome is the node on which the only writer of a bind mount ran last. It outlives the service. Feature level 6."""
+    """BindHome is the node on which the only writer of a bind mount ran last. It outlives the service."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3513,7 +3499,7 @@ class BindSearch(_message.Message):
 
     @_builtins.property
     def suitable_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For a task without a home: the nodes that lack none, if other nodes lack one. Feature level 7."""
+        """For a task without a home: the nodes that lack none, if other nodes lack one."""
 
     def __init__(
         self,

@@ -297,7 +297,7 @@ class TermStart(_message.Message):
     index: _builtins.int
     term: _builtins.int
     incarnation: _builtins.int
-    """A random id of the leader's process; 0 before release 0.6.0."""
+    """A random id of the leader's process."""
     def __init__(
         self,
         *,
@@ -521,7 +521,7 @@ class RaftBatch(_message.Message):
     feature_level: _builtins.int
     """Set with `sender`: the feature level of the sender's release (manager/controllers/features.py)."""
     clock_ms: _builtins.int
-    """The sender's monotonic clock (manager/raft/round_trips.py). Releases before 0.9.0 never set it."""
+    """The sender's monotonic clock (manager/raft/round_trips.py)."""
     echo_ms: _builtins.int
     """The newest clock_ms from the receiver, plus the time since it arrived; 0 = none has."""
     fragment: _builtins.bytes
@@ -539,11 +539,11 @@ class RaftBatch(_message.Message):
 
     @_builtins.property
     def timings(self) -> Global___MemberTimings:
-        """Set in the first batch of a stream, and whenever it has changed. Releases before 0.5.0 never set it."""
+        """Set in the first batch of a stream, and whenever it has changed."""
 
     @_builtins.property
     def history(self) -> Global___MemberHistory:
-        """Set in the first batch of a stream, with each new term, and every few seconds. Releases before 0.6.0 never set it."""
+        """Set in the first batch of a stream, with each new term, and every few seconds."""
 
     def __init__(
         self,
@@ -725,18 +725,18 @@ class RaftCheckResponse(_message.Message):
     PARTIAL_SNAPSHOT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
-    """The callee's advertised host:port; empty during its startup, and from older releases."""
+    """The callee's advertised host:port; empty during its startup."""
     @_builtins.property
     def other_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The addresses at which the callee currently reaches other managers, for a caller that has lost contact with them."""
 
     @_builtins.property
     def history(self) -> Global___MemberHistory:
-        """Unset during the callee's startup, and from releases before 0.6.0."""
+        """Unset during the callee's startup."""
 
     @_builtins.property
     def partial_snapshot(self) -> Global___PartialSnapshot:
-        """Unset if there is none, and from releases before 0.9.0."""
+        """Unset if there is none."""
 
     def __init__(
         self,
@@ -770,7 +770,7 @@ class RaftJoinRequest(_message.Message):
     feature_level: _builtins.int
     """The feature level of the joining manager's release."""
     connect_ms: _builtins.int
-    """The time that the caller needed to connect. The leader's call back may need as long. 0 before release 0.9.0."""
+    """The time that the caller needed to connect. The leader's call back may need as long."""
     def __init__(
         self,
         *,

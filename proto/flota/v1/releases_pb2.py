@@ -29,7 +29,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/releases.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"q\n\rReleaseConfig\x12.\n\x07\x63ommand\x18\x01 \x03(\tB\x1d\x98\xc9\x18\x02\xa2\xc9\x18\x15\x08\x04\x12\x11\x61 release command\x12\x30\n\x07timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x02\"\xb1\x03\n\x0c\x43\x61naryConfig\x12@\n\x05steps\x18\x01 \x03(\x0b\x32\x1b.flota.v1.CanaryConfig.StepB\x14\x98\xc9\x18\x01\xa2\xc9\x18\x0c\x08\x04\x12\x08\x61 canary\x12\x1f\n\x0cmin_requests\x18\x02 \x01(\rB\x04\x98\xc9\x18\x01H\x00\x88\x01\x01\x12\x34\n\x07too_few\x18\x03 \x01(\x0e\x32\x1d.flota.v1.CanaryConfig.TooFewB\x04\x98\xc9\x18\x01\x12\x1d\n\nmax_errors\x18\x04 \x01(\x01\x42\x04\x98\xc9\x18\x01H\x01\x88\x01\x01\x12\x1e\n\x0bmax_latency\x18\x05 \x01(\x01\x42\x04\x98\xc9\x18\x01H\x02\x88\x01\x01\x1aP\n\x04Step\x12\x15\n\x07percent\x18\x01 \x01(\rB\x04\x98\xc9\x18\x01\x12\x31\n\x08\x64uration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x01\"G\n\x06TooFew\x12\x11\n\rTOO_FEW_PAUSE\x10\x00\x12\x14\n\x10TOO_FEW_CONTINUE\x10\x01\x12\x14\n\x10TOO_FEW_ROLLBACK\x10\x02\x42\x0f\n\r_min_requestsB\r\n\x0b_max_errorsB\x0e\n\x0c_max_latency\"\xcc\x01\n\rRequestCounts\x12\x10\n\x08requests\x18\x01 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x02 \x01(\x04\x12\x0f\n\x07seconds\x18\x03 \x01(\x01\x12\x39\n\tlatencies\x18\x04 \x03(\x0b\x32&.flota.v1.RequestCounts.LatenciesEntry\x12\x1b\n\x13of_unknown_distance\x18\x05 \x01(\x04\x1a\x30\n\x0eLatenciesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xa8\x03\n\x04Gate\x12#\n\x05stage\x18\x01 \x01(\x0e\x32\x14.flota.v1.Gate.Stage\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x04\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04step\x18\x04 \x01(\r\x12\x31\n\rcounted_since\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07percent\x18\x06 \x01(\r\x12\'\n\x06\x63\x61nary\x18\x07 \x01(\x0b\x32\x17.flota.v1.RequestCounts\x12)\n\x08\x62\x61seline\x18\x08 \x01(\x0b\x32\x17.flota.v1.RequestCounts\x12\x0f\n\x07verdict\x18\t \x01(\t\x12\x10\n\x08unpassed\x18\n \x03(\t\x12%\n\x07\x62\x61rrier\x18\x0b \x01(\x0e\x32\x14.flota.v1.Gate.Stage\"O\n\x05Stage\x12\x0e\n\nSTAGE_OPEN\x10\x00\x12\x11\n\rSTAGE_RELEASE\x10\x01\x12\x10\n\x0cSTAGE_CANARY\x10\x02\x12\x11\n\rSTAGE_WAITING\x10\x03\"\xda\x01\n\tAutoscale\x12\x1f\n\x0cmin_replicas\x18\x01 \x01(\x04\x42\x04\x98\xc9\x18\x01H\x00\x88\x01\x01\x12-\n\x0cmax_replicas\x18\x02 \x01(\x04\x42\x17\x98\xc9\x18\x01\xa2\xc9\x18\x0f\x08\x04\x12\x0b\x61utoscaling\x12\x18\n\ntarget_cpu\x18\x03 \x01(\x01\x42\x04\x98\xc9\x18\x01\x12\x1d\n\x0ftarget_requests\x18\x04 \x01(\x01\x42\x04\x98\xc9\x18\x01\x12\x33\n\ndown_after\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x01\x42\x0f\n\r_min_replicas\"\xa2\x01\n\x0bScaleStatus\x12\x10\n\x08replicas\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12-\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x1c.flota.v1.ScaleStatus.Change\x1a\x42\n\x06\x43hange\x12&\n\x02\x61t\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08replicas\x18\x02 \x01(\x04\"=\n\x0b\x46ollowImage\x12.\n\x05\x65very\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x02\"\xd0\x01\n\rFollowedImage\x12\x1e\n\x05owner\x18\x01 \x01(\x0b\x32\x0f.flota.v1.Owner\x12\r\n\x05tried\x18\x02 \x01(\t\x12\'\n\x0cspec_version\x18\x03 \x01(\x0b\x32\x11.flota.v1.Version\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12$\n\x05\x66\x61ult\x18\x05 \x01(\x0e\x32\x15.flota.v1.SourceFault\x12\x10\n\x08rejected\x18\x06 \x03(\t\x12\x10\n\x08restored\x18\x07 \x01(\t\x12\x0e\n\x06polled\x18\x08 \x03(\t*\x8a\x01\n\x0bSourceFault\x12\x1c\n\x18SOURCE_FAULT_UNSPECIFIED\x10\x00\x12\x1a\n\x16SOURCE_FAULT_DISK_FULL\x10\x01\x12 \n\x1cSOURCE_FAULT_GIT_CREDENTIALS\x10\x02\x12\x1f\n\x1bSOURCE_FAULT_REGISTRY_LOGIN\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/releases.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"X\n\rReleaseConfig\x12\x15\n\x07\x63ommand\x18\x01 \x03(\tB\x04\x98\xc9\x18\x02\x12\x30\n\x07timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x02\"\xa1\x03\n\x0c\x43\x61naryConfig\x12\x30\n\x05steps\x18\x01 \x03(\x0b\x32\x1b.flota.v1.CanaryConfig.StepB\x04\x98\xc9\x18\x01\x12\x1f\n\x0cmin_requests\x18\x02 \x01(\rB\x04\x98\xc9\x18\x01H\x00\x88\x01\x01\x12\x34\n\x07too_few\x18\x03 \x01(\x0e\x32\x1d.flota.v1.CanaryConfig.TooFewB\x04\x98\xc9\x18\x01\x12\x1d\n\nmax_errors\x18\x04 \x01(\x01\x42\x04\x98\xc9\x18\x01H\x01\x88\x01\x01\x12\x1e\n\x0bmax_latency\x18\x05 \x01(\x01\x42\x04\x98\xc9\x18\x01H\x02\x88\x01\x01\x1aP\n\x04Step\x12\x15\n\x07percent\x18\x01 \x01(\rB\x04\x98\xc9\x18\x01\x12\x31\n\x08\x64uration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x01\"G\n\x06TooFew\x12\x11\n\rTOO_FEW_PAUSE\x10\x00\x12\x14\n\x10TOO_FEW_CONTINUE\x10\x01\x12\x14\n\x10TOO_FEW_ROLLBACK\x10\x02\x42\x0f\n\r_min_requestsB\r\n\x0b_max_errorsB\x0e\n\x0c_max_latency\"\xcc\x01\n\rRequestCounts\x12\x10\n\x08requests\x18\x01 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x02 \x01(\x04\x12\x0f\n\x07seconds\x18\x03 \x01(\x01\x12\x39\n\tlatencies\x18\x04 \x03(\x0b\x32&.flota.v1.RequestCounts.LatenciesEntry\x12\x1b\n\x13of_unknown_distance\x18\x05 \x01(\x04\x1a\x30\n\x0eLatenciesEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\xa8\x03\n\x04Gate\x12#\n\x05stage\x18\x01 \x01(\x0e\x32\x14.flota.v1.Gate.Stage\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x04\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04step\x18\x04 \x01(\r\x12\x31\n\rcounted_since\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07percent\x18\x06 \x01(\r\x12\'\n\x06\x63\x61nary\x18\x07 \x01(\x0b\x32\x17.flota.v1.RequestCounts\x12)\n\x08\x62\x61seline\x18\x08 \x01(\x0b\x32\x17.flota.v1.RequestCounts\x12\x0f\n\x07verdict\x18\t \x01(\t\x12\x10\n\x08unpassed\x18\n \x03(\t\x12%\n\x07\x62\x61rrier\x18\x0b \x01(\x0e\x32\x14.flota.v1.Gate.Stage\"O\n\x05Stage\x12\x0e\n\nSTAGE_OPEN\x10\x00\x12\x11\n\rSTAGE_RELEASE\x10\x01\x12\x10\n\x0cSTAGE_CANARY\x10\x02\x12\x11\n\rSTAGE_WAITING\x10\x03\"\xc7\x01\n\tAutoscale\x12\x1f\n\x0cmin_replicas\x18\x01 \x01(\x04\x42\x04\x98\xc9\x18\x01H\x00\x88\x01\x01\x12\x1a\n\x0cmax_replicas\x18\x02 \x01(\x04\x42\x04\x98\xc9\x18\x01\x12\x18\n\ntarget_cpu\x18\x03 \x01(\x01\x42\x04\x98\xc9\x18\x01\x12\x1d\n\x0ftarget_requests\x18\x04 \x01(\x01\x42\x04\x98\xc9\x18\x01\x12\x33\n\ndown_after\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x01\x42\x0f\n\r_min_replicas\"\xa2\x01\n\x0bScaleStatus\x12\x10\n\x08replicas\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12-\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x1c.flota.v1.ScaleStatus.Change\x1a\x42\n\x06\x43hange\x12&\n\x02\x61t\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08replicas\x18\x02 \x01(\x04\"=\n\x0b\x46ollowImage\x12.\n\x05\x65very\x18\x01 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x02\"\xd0\x01\n\rFollowedImage\x12\x1e\n\x05owner\x18\x01 \x01(\x0b\x32\x0f.flota.v1.Owner\x12\r\n\x05tried\x18\x02 \x01(\t\x12\'\n\x0cspec_version\x18\x03 \x01(\x0b\x32\x11.flota.v1.Version\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12$\n\x05\x66\x61ult\x18\x05 \x01(\x0e\x32\x15.flota.v1.SourceFault\x12\x10\n\x08rejected\x18\x06 \x03(\t\x12\x10\n\x08restored\x18\x07 \x01(\t\x12\x0e\n\x06polled\x18\x08 \x03(\t*\x8a\x01\n\x0bSourceFault\x12\x1c\n\x18SOURCE_FAULT_UNSPECIFIED\x10\x00\x12\x1a\n\x16SOURCE_FAULT_DISK_FULL\x10\x01\x12 \n\x1cSOURCE_FAULT_GIT_CREDENTIALS\x10\x02\x12\x1f\n\x1bSOURCE_FAULT_REGISTRY_LOGIN\x10\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,7 +37,7 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'flota.v1.releases_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RELEASECONFIG'].fields_by_name['command']._loaded_options = None
-  _globals['_RELEASECONFIG'].fields_by_name['command']._serialized_options = b'\230\311\030\002\242\311\030\025\010\004\022\021a release command'
+  _globals['_RELEASECONFIG'].fields_by_name['command']._serialized_options = b'\230\311\030\002'
   _globals['_RELEASECONFIG'].fields_by_name['timeout']._loaded_options = None
   _globals['_RELEASECONFIG'].fields_by_name['timeout']._serialized_options = b'\230\311\030\002'
   _globals['_CANARYCONFIG_STEP'].fields_by_name['percent']._loaded_options = None
@@ -45,7 +45,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CANARYCONFIG_STEP'].fields_by_name['duration']._loaded_options = None
   _globals['_CANARYCONFIG_STEP'].fields_by_name['duration']._serialized_options = b'\230\311\030\001'
   _globals['_CANARYCONFIG'].fields_by_name['steps']._loaded_options = None
-  _globals['_CANARYCONFIG'].fields_by_name['steps']._serialized_options = b'\230\311\030\001\242\311\030\014\010\004\022\010a canary'
+  _globals['_CANARYCONFIG'].fields_by_name['steps']._serialized_options = b'\230\311\030\001'
   _globals['_CANARYCONFIG'].fields_by_name['min_requests']._loaded_options = None
   _globals['_CANARYCONFIG'].fields_by_name['min_requests']._serialized_options = b'\230\311\030\001'
   _globals['_CANARYCONFIG'].fields_by_name['too_few']._loaded_options = None
@@ -59,7 +59,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AUTOSCALE'].fields_by_name['min_replicas']._loaded_options = None
   _globals['_AUTOSCALE'].fields_by_name['min_replicas']._serialized_options = b'\230\311\030\001'
   _globals['_AUTOSCALE'].fields_by_name['max_replicas']._loaded_options = None
-  _globals['_AUTOSCALE'].fields_by_name['max_replicas']._serialized_options = b'\230\311\030\001\242\311\030\017\010\004\022\013autoscaling'
+  _globals['_AUTOSCALE'].fields_by_name['max_replicas']._serialized_options = b'\230\311\030\001'
   _globals['_AUTOSCALE'].fields_by_name['target_cpu']._loaded_options = None
   _globals['_AUTOSCALE'].fields_by_name['target_cpu']._serialized_options = b'\230\311\030\001'
   _globals['_AUTOSCALE'].fields_by_name['target_requests']._loaded_options = None
@@ -68,32 +68,32 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AUTOSCALE'].fields_by_name['down_after']._serialized_options = b'\230\311\030\001'
   _globals['_FOLLOWIMAGE'].fields_by_name['every']._loaded_options = None
   _globals['_FOLLOWIMAGE'].fields_by_name['every']._serialized_options = b'\230\311\030\002'
-  _globals['_SOURCEFAULT']._serialized_start=2013
-  _globals['_SOURCEFAULT']._serialized_end=2151
+  _globals['_SOURCEFAULT']._serialized_start=1953
+  _globals['_SOURCEFAULT']._serialized_end=2091
   _globals['_RELEASECONFIG']._serialized_start=167
-  _globals['_RELEASECONFIG']._serialized_end=280
-  _globals['_CANARYCONFIG']._serialized_start=283
-  _globals['_CANARYCONFIG']._serialized_end=716
-  _globals['_CANARYCONFIG_STEP']._serialized_start=515
-  _globals['_CANARYCONFIG_STEP']._serialized_end=595
-  _globals['_CANARYCONFIG_TOOFEW']._serialized_start=597
-  _globals['_CANARYCONFIG_TOOFEW']._serialized_end=668
-  _globals['_REQUESTCOUNTS']._serialized_start=719
-  _globals['_REQUESTCOUNTS']._serialized_end=923
-  _globals['_REQUESTCOUNTS_LATENCIESENTRY']._serialized_start=875
-  _globals['_REQUESTCOUNTS_LATENCIESENTRY']._serialized_end=923
-  _globals['_GATE']._serialized_start=926
-  _globals['_GATE']._serialized_end=1350
-  _globals['_GATE_STAGE']._serialized_start=1271
-  _globals['_GATE_STAGE']._serialized_end=1350
-  _globals['_AUTOSCALE']._serialized_start=1353
-  _globals['_AUTOSCALE']._serialized_end=1571
-  _globals['_SCALESTATUS']._serialized_start=1574
-  _globals['_SCALESTATUS']._serialized_end=1736
-  _globals['_SCALESTATUS_CHANGE']._serialized_start=1670
-  _globals['_SCALESTATUS_CHANGE']._serialized_end=1736
-  _globals['_FOLLOWIMAGE']._serialized_start=1738
-  _globals['_FOLLOWIMAGE']._serialized_end=1799
-  _globals['_FOLLOWEDIMAGE']._serialized_start=1802
-  _globals['_FOLLOWEDIMAGE']._serialized_end=2010
+  _globals['_RELEASECONFIG']._serialized_end=255
+  _globals['_CANARYCONFIG']._serialized_start=258
+  _globals['_CANARYCONFIG']._serialized_end=675
+  _globals['_CANARYCONFIG_STEP']._serialized_start=474
+  _globals['_CANARYCONFIG_STEP']._serialized_end=554
+  _globals['_CANARYCONFIG_TOOFEW']._serialized_start=556
+  _globals['_CANARYCONFIG_TOOFEW']._serialized_end=627
+  _globals['_REQUESTCOUNTS']._serialized_start=678
+  _globals['_REQUESTCOUNTS']._serialized_end=882
+  _globals['_REQUESTCOUNTS_LATENCIESENTRY']._serialized_start=834
+  _globals['_REQUESTCOUNTS_LATENCIESENTRY']._serialized_end=882
+  _globals['_GATE']._serialized_start=885
+  _globals['_GATE']._serialized_end=1309
+  _globals['_GATE_STAGE']._serialized_start=1230
+  _globals['_GATE_STAGE']._serialized_end=1309
+  _globals['_AUTOSCALE']._serialized_start=1312
+  _globals['_AUTOSCALE']._serialized_end=1511
+  _globals['_SCALESTATUS']._serialized_start=1514
+  _globals['_SCALESTATUS']._serialized_end=1676
+  _globals['_SCALESTATUS_CHANGE']._serialized_start=1610
+  _globals['_SCALESTATUS_CHANGE']._serialized_end=1676
+  _globals['_FOLLOWIMAGE']._serialized_start=1678
+  _globals['_FOLLOWIMAGE']._serialized_end=1739
+  _globals['_FOLLOWEDIMAGE']._serialized_start=1742
+  _globals['_FOLLOWEDIMAGE']._serialized_end=1950
 # @@protoc_insertion_point(module_scope)

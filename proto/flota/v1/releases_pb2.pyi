@@ -206,8 +206,8 @@ class RequestCounts(_message.Message):
     @_builtins.property
     def latencies(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """A histogram of the time to first byte: bucket b counts the responses that took from 2^(b/8) to 2^((b+1)/8)
-        milliseconds. Bucket 0 also counts faster ones. Nodes of release 0.2.0 do not report it.
-        Since release 0.9.0, a time does not include the measured round trips between the reverse proxy and a far task.
+        milliseconds. Bucket 0 also counts faster ones. A time does not include the measured round trips between the
+        reverse proxy and a far task.
         """
 
     def __init__(

@@ -186,9 +186,7 @@ class HttpRoute(_message.Message):
 
     @_builtins.property
     def router(self) -> Global___Router:
-        """The fields from here on need feature level 4.
-
-        Set if the route comes from Traefik's labels. The router then decides which requests match; `path` only names the
+        """Set if the route comes from Traefik's labels. The router then decides which requests match; `path` only names the
         route.
         """
 

@@ -290,11 +290,11 @@ class Stack(_message.Message):
 
     @_builtins.property
     def shown_notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Digests of the notes that deploys have shown, the oldest first. Feature level 7."""
+        """Digests of the notes that deploys have shown, the oldest first."""
 
     @_builtins.property
     def explicit_restarts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """StackSpec.explicit_restarts of the newest deploy from files. Feature level 7."""
+        """StackSpec.explicit_restarts of the newest deploy from files."""
 
     def __init__(
         self,
@@ -447,7 +447,7 @@ class Release(_message.Message):
     failed_detached: _builtins.bool
     """The release has failed after a detached deploy, so no client has reported the failure."""
     awaits_promotion: _builtins.bool
-    """The release is held before its first change, until a user promotes it. Feature level 6."""
+    """The release is held before its first change, until a user promotes it."""
     refuses_promotion: _builtins.bool
     """The release is held, and has nothing that a user could promote. Used only for advice."""
     has_failed_job: _builtins.bool
@@ -618,7 +618,7 @@ Global___FieldPaths: _TypeAlias = FieldPaths  # noqa: Y015
 
 @_typing.final
 class StoredRevision(_message.Message):
-    """StoredRevision is a StackRevision in the store. Below feature level 4 a config holds the same content."""
+    """StoredRevision is a StackRevision in the store. A client that deploys a large stack writes it as a config."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1290,9 +1290,7 @@ Global___RunOptions: _TypeAlias = RunOptions  # noqa: Y015
 
 @_typing.final
 class DeployQueue(_message.Message):
-    """DeployQueue lists the clients that wait to deploy, roll back or remove a stack. It exists only while it has a waiter.
-    Feature level 10.
-    """
+    """DeployQueue lists the clients that wait to deploy, roll back or remove a stack. It exists only while it has a waiter."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1308,7 +1306,7 @@ class DeployQueue(_message.Message):
         started_by: _builtins.str
         """As in StackRevision.deployed_by."""
         absent: _builtins.bool
-        """The client has stopped polling, and holds nobody up until it returns. Feature level 11."""
+        """The client has stopped polling, and holds nobody up until it returns."""
         overtaken: _builtins.bool
         """A run from further back in the queue was accepted while the client was absent. Its requests now fail."""
         def __init__(
@@ -1454,7 +1452,7 @@ class DeployInput(_message.Message):
     resolve_image: _builtins.str
     """always (default), changed or never. With the last two a service keeps its digest while it names the same image."""
     inherits_logins: _builtins.bool
-    """A new service without a registry login gets the stack's login for its registry. Ignored before release 0.10.0."""
+    """A new service without a registry login gets the stack's login for its registry."""
     @_builtins.property
     def spec(self) -> Global___StackSpec: ...
     def __init__(

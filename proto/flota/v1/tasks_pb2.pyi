@@ -265,7 +265,7 @@ class AttachStart(_message.Message):
     """Send input; the service needs `stdin` for it."""
     resume_at: _builtins.int
     """For a one-off task: the number of output messages that the client has received, at first 0. If it is set, the node
-    holds the output for a minute after a disconnect, even if the task ends. Nodes before 0.4.0 ignore it.
+    holds the output for a minute after a disconnect, even if the task ends.
     """
     @_builtins.property
     def size(self) -> Global___TerminalSize: ...
@@ -1182,7 +1182,7 @@ class AnswerMessage(_message.Message):
         """A gRPC status code; 0 = OK."""
         message: _builtins.str
         reason: _builtins.str
-        """The code of the error (error_reasons.py), if it has one. Nodes before 0.10.0 set none."""
+        """The code of the error (error_reasons.py), if it has one."""
         def __init__(
             self,
             *,

@@ -416,7 +416,7 @@ class Meta(_message.Message):
     UPDATED_AT_FIELD_NUMBER: _builtins.int
     CREATED_INDEX_FIELD_NUMBER: _builtins.int
     created_index: _builtins.int
-    """The Raft index at which the object was created; 0 if that was before feature level 5."""
+    """The Raft index at which the object was created; 0 if that was before release 0.3.0."""
     @_builtins.property
     def version(self) -> Global___Version: ...
     @_builtins.property
@@ -876,7 +876,7 @@ class ImagePrefetch(_message.Message):
 
     @_builtins.property
     def advanced_at(self) -> _timestamp_pb2.Timestamp:
-        """When the leader last learned that a slow download has advanced. Feature level 11."""
+        """When the leader last learned that a slow download has advanced."""
 
     def __init__(
         self,
@@ -1302,11 +1302,9 @@ class Volume(_message.Message):
     services_unknown: _builtins.bool
     """No manager could say which services name the volume, so it may be in use. Set only in the node's own responses."""
     is_copy: _builtins.bool
-    """The volume is a copy of another node's volume. Workers before 0.3.0 do not report this."""
+    """The volume is a copy of another node's volume."""
     epoch: _builtins.int
-    """The remaining fields are set only in a node's description, from 0.3.0 on. For epoch and generation, see
-    VolumeLineage.
-    """
+    """The remaining fields are set only in a node's description. For epoch and generation, see VolumeLineage."""
     generation: _builtins.int
     is_empty: _builtins.bool
     """The volume is known to have no files."""
@@ -1317,9 +1315,9 @@ class Volume(_message.Message):
     last_refusal: _builtins.str
     """The storage fault at the volume's last use, for storage that may hang and is therefore not polled."""
     is_read_only: _builtins.bool
-    """The file system of the node's volumes, or of its state directory, is read-only. From 0.6.0 on."""
+    """The file system of the node's volumes, or of its state directory, is read-only."""
     only_system_disk_failed: _builtins.bool
-    """With `is_read_only`: no task can start, but the volumes are on another disk, which takes writes. From 0.7.0 on."""
+    """With `is_read_only`: no task can start, but the volumes are on another disk, which takes writes."""
     precedes_write_failure: _builtins.bool
     """With `write_failure`: this is a kept state from before that failure."""
     @_builtins.property
@@ -1340,11 +1338,11 @@ class Volume(_message.Message):
 
     @_builtins.property
     def unreadable_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Some paths below `mountpoint` whose reads fail with an I/O error, cut after 400 bytes. From 0.8.0 on."""
+        """Some paths below `mountpoint` whose reads fail with an I/O error, cut after 400 bytes."""
 
     @_builtins.property
     def write_failure(self) -> Global___WriteFailure:
-        """A disk has failed a write while it had this data, and no user has accepted the data since. From 0.9.0 on."""
+        """A disk has failed a write while it had this data, and no user has accepted the data since."""
 
     def __init__(
         self,
@@ -2017,7 +2015,7 @@ Global___IpamConfig: _TypeAlias = IpamConfig  # noqa: Y015
 
 @_typing.final
 class VolumeLineage(_message.Message):
-    """VolumeLineage identifies a volume's data, and orders its states. Feature level 5."""
+    """VolumeLineage identifies a volume's data, and orders its states."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2248,13 +2246,13 @@ class ContainerStatus(_message.Message):
     served_ports_closed: _builtins.bool
     """A running task with `must_listen` has none of the published or routed ports open that its service served."""
     awaits_ports: _builtins.bool
-    """A STARTING task runs, has passed its health check, and waits only for ports. Workers before 0.6.0 never set it."""
+    """A STARTING task runs, has passed its health check, and waits only for ports."""
     defers_traffic: _builtins.bool
-    """With `awaits_ports`: connections keep waiting, because the open ports may depend on the closed ones. Since 0.7.0."""
+    """With `awaits_ports`: connections keep waiting, because the open ports may depend on the closed ones."""
     front_port_lead: _builtins.float
-    """The greatest of `late_ports` to which the task itself has connected (front_ports.py). In 0.7.0, of all of them."""
+    """The greatest of `late_ports` to which the task itself has connected (front_ports.py)."""
     stopped_listening: _builtins.bool
-    """The program has closed all its listening ports, and has gone on running. Since 0.8.0."""
+    """The program has closed all its listening ports, and has gone on running."""
     ports_unknown: _builtins.bool
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
@@ -2273,48 +2271,44 @@ class ContainerStatus(_message.Message):
         """While the task waits for its first successful health check: the check's start period, which may be the image's."""
 
     @_builtins.property
-    def hidden_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___HiddenVolume]:
-        """Workers before 0.3.0 report none."""
-
+    def hidden_volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___HiddenVolume]: ...
     @_builtins.property
     def listening_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The TCP ports on which a replica last listened where clients can reach it. Workers before 0.4.0 report none."""
+        """The TCP ports on which a replica last listened where clients can reach it."""
 
     @_builtins.property
     def late_ports(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
-        """By unpublished port: the seconds after the first published or routed port at which it opened. Since 0.8.0."""
+        """By unpublished port: the seconds after the first published or routed port at which it opened."""
 
     @_builtins.property
     def ipv4_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The published or routed ports at which the task has accepted IPv4, numbered as in listening_ports.py. Since 0.9.0."""
+        """The published or routed ports at which the task has accepted IPv4, numbered as in listening_ports.py."""
 
     @_builtins.property
     def unreachable_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For a running task with Task.earlier_listeners that listens on no port: those of their ports that it has bound where
-        clients cannot reach it, and whether its node has failed to read its sockets. Since 0.9.0.
+        """For a running task with Task.earlier_listeners that listens on no port: those of their ports that it has bound
+        where clients cannot reach it, and whether its node has failed to read its sockets.
         """
 
     @_builtins.property
     def listening_udp_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Like `listening_ports`, for the targets of published UDP ports. Workers before 0.5.0 report none."""
+        """Like `listening_ports`, for the targets of published UDP ports."""
 
     @_builtins.property
     def image_entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For a one-off task: the image's entrypoint, unless the spec replaces it. Workers before 0.4.0 report none."""
+        """For a one-off task: the image's entrypoint, unless the spec replaces it."""
 
     @_builtins.property
     def unmounted_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The paths of the image's VOLUMEs that no mount keeps, except hidden_volumes. Workers before 0.4.0 report none."""
+        """The paths of the image's VOLUMEs that no mount keeps, except hidden_volumes."""
 
     @_builtins.property
     def node_volume_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The names of the writable volumes whose source is a template of the node, by that source. Workers before 0.5.0
-        report none.
-        """
+        """The names of the writable volumes whose source is a template of the node, by that source."""
 
     @_builtins.property
     def written_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The writable image mounts in which the task has changed files. Workers before 0.5.0 report none."""
+        """The writable image mounts in which the task has changed files."""
 
     def __init__(
         self,
@@ -2400,7 +2394,7 @@ class TaskStatus(_message.Message):
         """The scheduler has excluded a node by the task's constraints, or by its reservations."""
         CAUSE_INSUFFICIENT_RESOURCES: TaskStatus._Cause.ValueType  # 6
         CAUSE_WRONG_ADDRESS: TaskStatus._Cause.ValueType  # 7
-        """The program has bound an awaited port to an address that its clients cannot reach. Since 0.10.0."""
+        """The program has bound an awaited port to an address that its clients cannot reach."""
 
     class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
     CAUSE_UNSPECIFIED: TaskStatus.Cause.ValueType  # 0
@@ -2414,7 +2408,7 @@ class TaskStatus(_message.Message):
     """The scheduler has excluded a node by the task's constraints, or by its reservations."""
     CAUSE_INSUFFICIENT_RESOURCES: TaskStatus.Cause.ValueType  # 6
     CAUSE_WRONG_ADDRESS: TaskStatus.Cause.ValueType  # 7
-    """The program has bound an awaited port to an address that its clients cannot reach. Since 0.10.0."""
+    """The program has bound an awaited port to an address that its clients cannot reach."""
 
     @_typing.final
     class Download(_message.Message):
@@ -2484,11 +2478,11 @@ class TaskStatus(_message.Message):
 
     @_builtins.property
     def causes(self) -> _containers.RepeatedScalarFieldContainer[Global___TaskStatus.Cause.ValueType]:
-        """Codes for `error`; most errors have none. Releases before 0.6.0 set none, nor does a scheduler below feature level 8."""
+        """Codes for `error`; most errors have none."""
 
     @_builtins.property
     def download(self) -> Global___TaskStatus.Download:
-        """The slow download of a preparing task's image has advanced. Workers before 0.10.0 say so only in `message`."""
+        """The slow download of a preparing task's image has advanced."""
 
     def __init__(
         self,

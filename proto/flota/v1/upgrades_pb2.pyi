@@ -94,7 +94,7 @@ class NodeRelease(_message.Message):
 
     @_builtins.property
     def sources(self) -> Global___PackageSources:
-        """The sources of the running daemon. Unset before 0.7.0."""
+        """The sources of the running daemon."""
 
     def __init__(
         self,

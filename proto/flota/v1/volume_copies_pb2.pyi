@@ -57,7 +57,7 @@ class ListHomesResponse(_message.Message):
 
     @_builtins.property
     def transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransferProgress]:
-        """The long transfers on slow lines, and those to copies that are behind. From 0.9.0 on."""
+        """The long transfers on slow lines, and those to copies that are behind."""
 
     def __init__(
         self,

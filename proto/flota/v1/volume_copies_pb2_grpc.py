@@ -242,7 +242,7 @@ class LeaseExtensionsServicer:
     """
 
     def ExtendLeases(self, request, context):
-        """Agrees to extend leases that tasks of the calling node hold. UNAVAILABLE below feature level 7.
+        """Agrees to extend leases that tasks of the calling node hold.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -96,7 +96,7 @@ class LeaseExtensionsStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LeaseExtensionsAsyncStub: ...
     ExtendLeases: _grpc.UnaryUnaryMultiCallable[_volume_copies_pb2.ExtendLeasesRequest, _volume_copies_pb2.ExtendLeasesResponse]
-    """Agrees to extend leases that tasks of the calling node hold. UNAVAILABLE below feature level 7."""
+    """Agrees to extend leases that tasks of the calling node hold."""
     GetLastExtension: _grpc.UnaryUnaryMultiCallable[_volume_copies_pb2.GetLastExtensionRequest, _volume_copies_pb2.GetLastExtensionResponse]
     """The leader asks a majority of the managers before it ends a task whose lease has run out."""
 
@@ -106,7 +106,7 @@ class LeaseExtensionsAsyncStub(LeaseExtensionsStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ExtendLeases: _aio.UnaryUnaryMultiCallable[_volume_copies_pb2.ExtendLeasesRequest, _volume_copies_pb2.ExtendLeasesResponse]  # type: ignore[assignment]
-    """Agrees to extend leases that tasks of the calling node hold. UNAVAILABLE below feature level 7."""
+    """Agrees to extend leases that tasks of the calling node hold."""
     GetLastExtension: _aio.UnaryUnaryMultiCallable[_volume_copies_pb2.GetLastExtensionRequest, _volume_copies_pb2.GetLastExtensionResponse]  # type: ignore[assignment]
     """The leader asks a majority of the managers before it ends a task whose lease has run out."""
 
@@ -119,7 +119,7 @@ class LeaseExtensionsServicer(metaclass=_abc_1.ABCMeta):
         request: _volume_copies_pb2.ExtendLeasesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volume_copies_pb2.ExtendLeasesResponse, _abc.Awaitable[_volume_copies_pb2.ExtendLeasesResponse]]:
-        """Agrees to extend leases that tasks of the calling node hold. UNAVAILABLE below feature level 7."""
+        """Agrees to extend leases that tasks of the calling node hold."""
 
     @_abc_1.abstractmethod
     def GetLastExtension(

@@ -93,7 +93,7 @@ class RoundRequest(_message.Message):
     bytes_per_second: _builtins.int
     """The limit per target; 0 = no limit. The value in the first request applies to the whole call."""
     reports_progress: _builtins.bool
-    """Send the progress of a long sync cycle before its outcome. From 0.9.0 on."""
+    """Send the progress of a long sync cycle before its outcome."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RoundRequest.Volume]: ...
     @_builtins.property
@@ -193,7 +193,7 @@ class RoundOutcome(_message.Message):
 
     @_builtins.property
     def fault_reasons(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The codes (error_reasons.py) of those faults that have one. Workers before 0.10.0 set none."""
+        """The codes (error_reasons.py) of those faults that have one."""
 
     @_builtins.property
     def progress(self) -> _containers.MessageMap[_builtins.str, _volume_transfers_pb2.PassProgress]:
@@ -226,7 +226,7 @@ class SetAsideRequest(_message.Message):
     epoch: _builtins.int
     """The epoch in which the node was the home. A directory of a later epoch is left alone."""
     copy_serial: _builtins.int
-    """Non-zero: rename the volume's copy instead, if it still has this epoch and serial. From 0.7.0 on."""
+    """Non-zero: rename the volume's copy instead, if it still has this epoch and serial."""
     def __init__(
         self,
         *,

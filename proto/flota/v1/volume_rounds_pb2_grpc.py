@@ -70,7 +70,7 @@ class VolumeRoundsServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DiscardDuplicate(self, request, context):
-        """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy. From 0.8.0 on.
+        """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

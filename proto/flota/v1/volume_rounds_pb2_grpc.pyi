@@ -38,7 +38,7 @@ class VolumeRoundsStub:
     SetAside: _grpc.UnaryUnaryMultiCallable[_volume_rounds_pb2.SetAsideRequest, _volume_rounds_pb2.SetAsideResponse]
     """Renames the directory of a former home to NAME.diverged-EPOCH. FAILED_PRECONDITION while a container mounts it."""
     DiscardDuplicate: _grpc.UnaryUnaryMultiCallable[_volume_rounds_pb2.DiscardDuplicateRequest, _volume_rounds_pb2.DiscardDuplicateResponse]
-    """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy. From 0.8.0 on."""
+    """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy."""
 
 @_typing.type_check_only
 class VolumeRoundsAsyncStub(VolumeRoundsStub):
@@ -50,7 +50,7 @@ class VolumeRoundsAsyncStub(VolumeRoundsStub):
     SetAside: _aio.UnaryUnaryMultiCallable[_volume_rounds_pb2.SetAsideRequest, _volume_rounds_pb2.SetAsideResponse]  # type: ignore[assignment]
     """Renames the directory of a former home to NAME.diverged-EPOCH. FAILED_PRECONDITION while a container mounts it."""
     DiscardDuplicate: _aio.UnaryUnaryMultiCallable[_volume_rounds_pb2.DiscardDuplicateRequest, _volume_rounds_pb2.DiscardDuplicateResponse]  # type: ignore[assignment]
-    """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy. From 0.8.0 on."""
+    """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy."""
 
 class VolumeRoundsServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -77,6 +77,6 @@ class VolumeRoundsServicer(metaclass=_abc_1.ABCMeta):
         request: _volume_rounds_pb2.DiscardDuplicateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volume_rounds_pb2.DiscardDuplicateResponse, _abc.Awaitable[_volume_rounds_pb2.DiscardDuplicateResponse]]:
-        """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy. From 0.8.0 on."""
+        """Deletes the duplicate that a move has left in a copy, unless a transfer is using the copy."""
 
 def add_VolumeRoundsServicer_to_server(servicer: VolumeRoundsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -110,9 +110,9 @@ class MeasureVolumesResponse(_message.Message):
         fallback_serial: _builtins.int
         """For a copy: the serial of the state from before a move, if it still has that in the same epoch; 0 = none."""
         has_write_errors: _builtins.bool
-        """The disk has failed a write, so reads may return zeros. From 0.8.0 on."""
+        """The disk has failed a write, so reads may return zeros."""
         has_duplicate: _builtins.bool
-        """For a copy: it has a duplicate (`incoming/`) into which a move has written. From 0.8.0 on."""
+        """For a copy: it has a duplicate (`incoming/`) into which a move has written."""
         @_builtins.property
         def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Containers that have it mounted."""
@@ -121,15 +121,13 @@ class MeasureVolumesResponse(_message.Message):
         def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
         @_builtins.property
         def synced_at(self) -> _timestamp_pb2.Timestamp:
-            """For a copy: when it recorded its state, by its node's clock. Workers before 0.4.0 do not report this."""
+            """For a copy: when it recorded its state, by its node's clock."""
 
         @_builtins.property
-        def history(self) -> _types_pb2.VolumeHistory:
-            """Workers before 0.6.0 leave this unset."""
-
+        def history(self) -> _types_pb2.VolumeHistory: ...
         @_builtins.property
         def write_failure(self) -> _types_pb2.WriteFailure:
-            """As in Volume. For a copy: the failure that it was told of. From 0.9.0 on."""
+            """As in Volume. For a copy: the failure that it was told of."""
 
         def __init__(
             self,
@@ -303,14 +301,12 @@ class ReceiveVolumeRequest(_message.Message):
     @_builtins.property
     def sender(self) -> Global___MeasureVolumesResponse.Use:
         """The volume on the sender. A node that has a later state refuses the call, or renames a copy from before
-        `chosen_epoch` (VolumeHome). Feature level 8.
+        `chosen_epoch` (VolumeHome).
         """
 
     @_builtins.property
     def write_failure(self) -> _types_pb2.WriteFailure:
-        """The failure of the volume on the sender. A receiver that learns of it first duplicates its copy as a kept state.
-        From 0.9.0 on.
-        """
+        """The failure of the volume on the sender. A receiver that learns of it first duplicates its copy as a kept state."""
 
     def __init__(
         self,
@@ -461,7 +457,7 @@ class PassProgress(_message.Message):
     done: _builtins.bool
     """The receiver has synced, and its tree has the sender's digest."""
     is_slow_line: _builtins.bool
-    """The connection's round trip is longer than a LAN's. From 0.9.0 on."""
+    """The connection's round trip is longer than a LAN's."""
     @_builtins.property
     def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `done`, in a move: the containers and backups that are using the volume."""
@@ -663,8 +659,6 @@ Global___CheckTaskRequest: _TypeAlias = CheckTaskRequest  # noqa: Y015
 
 @_typing.final
 class CheckTaskResponse(_message.Message):
-    """Workers before 0.5.0 set no field."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     HAS_OTHER_ENGINE_FIELD_NUMBER: _builtins.int

@@ -110,7 +110,7 @@ class VolumeTransfersServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CheckTask(self, request, context):
-        """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5.
+        """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

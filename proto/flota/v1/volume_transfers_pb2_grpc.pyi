@@ -42,7 +42,7 @@ class VolumeTransfersStub:
     RetireVolume: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.RetireVolumeRequest, _volume_transfers_pb2.RetireVolumeResponse]
     """NAME becomes NAME.copy."""
     CheckTask: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.CheckTaskRequest, _volume_transfers_pb2.CheckTaskResponse]
-    """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5."""
+    """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing."""
     FetchImage: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.FetchImageRequest, _volume_transfers_pb2.FetchImageResponse]
     """Prefetches the image of a task that is about to move to the node with its volume."""
 
@@ -60,7 +60,7 @@ class VolumeTransfersAsyncStub(VolumeTransfersStub):
     RetireVolume: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.RetireVolumeRequest, _volume_transfers_pb2.RetireVolumeResponse]  # type: ignore[assignment]
     """NAME becomes NAME.copy."""
     CheckTask: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.CheckTaskRequest, _volume_transfers_pb2.CheckTaskResponse]  # type: ignore[assignment]
-    """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5."""
+    """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing."""
     FetchImage: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.FetchImageRequest, _volume_transfers_pb2.FetchImageResponse]  # type: ignore[assignment]
     """Prefetches the image of a task that is about to move to the node with its volume."""
 
@@ -111,7 +111,7 @@ class VolumeTransfersServicer(metaclass=_abc_1.ABCMeta):
         request: _volume_transfers_pb2.CheckTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volume_transfers_pb2.CheckTaskResponse, _abc.Awaitable[_volume_transfers_pb2.CheckTaskResponse]]:
-        """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing. Feature level 5."""
+        """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing."""
 
     @_abc_1.abstractmethod
     def FetchImage(

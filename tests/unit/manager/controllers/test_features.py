@@ -14,7 +14,6 @@ from flota.v1 import features
 from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.raft_pb2 import RaftJoinRequest
-from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from tests.simulation.virtual_time import run
 
 
@@ -74,19 +73,3 @@ def test_a_node_supports_the_features_of_its_release(version, level):
     node.description.engine.version = version
     for feature in (features.AUDIT_LOG, features.LOAD_REPORTS, features.PROBLEM_LIST):
         assert features.supports(node, feature) == (feature.level <= level)
-
-
-def test_fields_declare_their_features_at_any_depth():
-    spec = ServiceSpec()
-    spec.task.container.mounts.add(target="/a")
-    spec.task.container.labels["a"] = "b"
-    assert not list(features.used_by(spec))
-    spec.task.container.mounts.add(target="/b", volume_copies=2)
-    spec.follow_image.SetInParent()
-    assert set(features.used_by(spec)) == {(4, "a mount with copies"), (4, "--follow-image")}
-
-
-def test_an_unchanged_setting_of_the_swarm_needs_no_feature_level():
-    stored = ClusterSpec(trusted_proxies=["10.0.0.0/8"])
-    changed = ClusterSpec(trusted_proxies=["10.0.0.0/8"], volume_move_rate=1 << 20)
-    assert [feature.what for feature in features.used_by(changed, stored)] == ["--volume-move-bwlimit"]
