@@ -1,6 +1,6 @@
 """Sort keys for the age of stored objects. They use the Raft index, because a clock may be corrected at any time.
 
-Objects created before feature level 5 have no index. They sort before all others, and among themselves by time.
+Objects created before release 0.3.0 have no index. They sort before all others, and among themselves by time.
 """
 
 from flota.v1.objects_pb2 import Task

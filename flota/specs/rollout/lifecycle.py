@@ -85,7 +85,7 @@ def may_get_traffic(task: Task, node: Node | None = None) -> bool:
 
 def awaits_ports(task: Task) -> bool:
     """Whether the task would be running in Docker Swarm, and is starting only because of its ports."""
-    return task.status.state == _STARTING and (task.status.container.awaits_ports or task_states.failed_to_listen(task))
+    return task.status.state == _STARTING and task.status.container.awaits_ports
 
 
 def is_last_resort(task: Task) -> bool:

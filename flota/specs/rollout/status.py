@@ -1,7 +1,6 @@
 """Evaluates the progress of a service's latest change. All other code relies on this evaluation. Pure.
 
-The leader stores the result as the service's `Rollout` (manager/orchestrator/rollout/results.py). A swarm below feature
-level 6 stores no rollouts, so client/compat/rollouts.py calls `evaluate` on the objects that a client watches.
+The leader stores the result as the service's `Rollout` (manager/orchestrator/rollout/results.py).
 
 Updates, release commands and canaries record their results in `UpdateStatus`. `evaluate` reads that status, and judges
 the tasks itself when no update is in progress.

@@ -119,10 +119,7 @@ def _has_interrupted_backend(view: View, service: Service) -> bool:
 
 
 def _service_name(condition: NodeCondition) -> str:
-    """Return the name of the service that the condition is about, or "" if it is about the reverse proxy.
-
-    The name is parsed from the subject, because nodes of release 0.3.0 identify the service nowhere else.
-    """
+    """Return the name of the service that the condition is about, or "" if it is about the reverse proxy."""
     return condition.subject.partition(conditions.OF_SERVICE)[2]
 
 

@@ -228,7 +228,7 @@ def _is_in_start_period(view: View, task: Task) -> bool:
     status = task.status
     if status.state != TaskState.TASK_STATE_STARTING or task.restarts.attempts:
         return False
-    # Workers before 0.3.0 do not report the start period.
+    # The status has the period, also the image's, once the worker has prepared the task.
     period = status.container.health_start_period.seconds or task.spec.container.healthcheck.start_period.seconds
     return bool(period) and is_wanted(task) and is_replica(task) and view.now < seconds(status.applied_at) + period
 

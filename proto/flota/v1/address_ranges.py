@@ -54,7 +54,7 @@ def reported(texts: Iterable[str]) -> list[str]:
 
 
 def ranges_of(node: Node) -> list[Range]:
-    """Return a node's ranges plus its address, which behind NAT is on no interface. Older workers report no routes."""
+    """Return a node's ranges plus its address, which behind NAT is on no interface."""
     description = node.description
     return parsed(
         (*description.address_ranges, *description.subnets, description.data_path_address, node.status.address)

@@ -22,11 +22,11 @@ _UNRESERVED = re.compile(r"[A-Za-z0-9._~-]")
 
 
 def resolution_of(route: HttpRoute) -> Resolution:
-    """Return the managers' resolution of a route. Older managers send none, so its options are used."""
+    """Return the managers' resolution of a route. A simple route comes without one, so its options are used."""
     if route.HasField("resolution"):
         return route.resolution
     if route.HasField("router") or route.auth:
-        return Resolution(closed="it needs managers of this release", http=True, https=True)
+        return Resolution(closed="the managers have not resolved it", http=True, https=True)
     return Resolution(http=True, https=True, steps=own_steps(route))
 
 

@@ -125,14 +125,6 @@ def is_ready(task: Task) -> bool:
     return runs and task.desired_state <= TaskState.TASK_STATE_COMPLETE and not task.on_trial
 
 
-def failed_to_listen(task: Task) -> bool:
-    """Whether the task has opened none of the published or routed ports that its service served, in the time allowed.
-
-    Only workers of 0.5.0 report this. Later ones wait, and leave the verdict to the update's deadline.
-    """
-    return task.status.state == TaskState.TASK_STATE_STARTING and task.status.container.listen_timed_out
-
-
 def is_running(task: Task) -> bool:
     """Whether the task's program was starting or running when its node last reported, healthy or not."""
     return TaskState.TASK_STATE_STARTING <= task.status.state <= TaskState.TASK_STATE_RUNNING
