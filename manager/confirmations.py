@@ -9,7 +9,6 @@ import copy
 
 from flota.manager.clock import seconds, timestamp
 from flota.manager.store import ReadTables
-from flota.v1 import features
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 
@@ -18,10 +17,8 @@ _ROUNDING = 0.001
 
 
 def is_confirmed(task: Task, until: float, tables: ReadTables) -> bool:
-    """Whether the node saw the task running at `until` or later. True if the managers or the node lack this feature."""
-    can_ask = features.supports(next(iter(tables.clusters), None), features.RUN_CONFIRMATIONS)
-    can_answer = features.supports(tables.nodes.get(task.node_id), features.TASK_CONFIRMATIONS)
-    return not (can_ask and can_answer) or seconds(task.confirmed_until) + _ROUNDING >= until
+    """Whether the node saw the task running at `until` or later. True if the node was removed."""
+    return tables.nodes.get(task.node_id) is None or seconds(task.confirmed_until) + _ROUNDING >= until
 
 
 def is_asked(task: Task) -> bool:

@@ -1,14 +1,11 @@
 """Derived fields that the managers set on a task when they store its new status. Pure."""
 
-from collections.abc import Iterable
-
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports
 from flota.specs.rollout.monitoring import launched_at, stopped_at
 from flota.specs.status_phrases import download_progress
-from flota.v1.features import SLOW_DOWNLOADS, supports
 from flota.v1.listening_ports import has_open_target
-from flota.v1.objects_pb2 import Cluster, Task
+from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal, is_unhealthy
 from flota.v1.types_pb2 import TaskState
 
@@ -35,9 +32,9 @@ def note_start(stored: Task, changed: Task) -> None:
         changed.running_since_on_node.CopyFrom(changed.status.container.started_at)
 
 
-def note_download(task: Task, clusters: Iterable[Cluster]) -> None:
+def note_download(task: Task) -> None:
     """Record in `task` that the download of its image has advanced, if its new status says so."""
-    if download_progress(task.status) and all(supports(cluster, SLOW_DOWNLOADS) for cluster in clusters):
+    if download_progress(task.status):
         task.download_advanced_at.CopyFrom(task.status.applied_at)
 
 

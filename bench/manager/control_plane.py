@@ -21,7 +21,6 @@ Options:
 
     --burst TASKS  create all tasks in one step
     --new-leader   restart the leader loops, as after a failover, when half of the tasks run
-    --calls        simulate agents of an older release, which make one call per heartbeat and report
     --plot FILE    plot ms_each over tasks as SVG
     --profile      profile the manager's CPU time (slows the manager down)
 """
@@ -128,7 +127,7 @@ class Agent(Worker):
         """Follow the assignments until cancelled. Like a worker, open a new session when any stream closes."""
         while True:
             following = asyncio.create_task(self.follow())
-            await asyncio.wait([following, *self.answers], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([following, self.answers], return_when=asyncio.FIRST_COMPLETED)
             following.cancel()
             await asyncio.gather(following, return_exceptions=True)
             self.close()
@@ -148,13 +147,12 @@ class Agent(Worker):
             await asyncio.sleep(_EARLY * period)
 
 
-async def agents_main(address: str, directory: Path, count: int, period: float, by_calls: bool) -> None:
+async def agents_main(address: str, directory: Path, count: int, period: float) -> None:
     """Run the simulated agents until standard input closes."""
     channels = [node_channel(Identity(directory / "m2"), address) for _ in range(CONNECTIONS)]
     stubs = [DispatcherStub(channel) for channel in channels]
     agents = [Agent(f"w{number:05}", stubs[number % CONNECTIONS]) for number in range(count)]
     for agent in agents:
-        agent.by_calls = by_calls
     turn = asyncio.Semaphore(AT_ONCE)
 
     tasks: list[asyncio.Task[None]] = []
@@ -352,7 +350,7 @@ async def main(
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "bench.manager.control_plane", "--agents", str(agents),
         "--at", address, "--directory", directory,
-        "--heartbeat", str(period), *(["--calls"] if arguments.calls else []),
+        "--heartbeat", str(period),
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:
@@ -430,7 +428,6 @@ def command() -> None:
     parser.add_argument("--tasks", type=int, default=30_000)
     parser.add_argument("--burst", type=int, help="create so many tasks at once")
     parser.add_argument("--new-leader", action="store_true", help="another leader takes over in the middle")
-    parser.add_argument("--calls", action="store_true", help="agents of an older release")
     parser.add_argument("--heartbeat", type=float, default=1.0, help="seconds between an agent's heartbeats (1)")
     parser.add_argument("--plot", type=Path)
     parser.add_argument("--profile", action="store_true")
@@ -443,7 +440,7 @@ def command() -> None:
     if arguments.at:
         with asyncio.Runner(loop_factory=DrainingLoop) as runner:
             runner.run(
-                agents_main(arguments.at, arguments.directory, arguments.agents, arguments.heartbeat, arguments.calls)
+                agents_main(arguments.at, arguments.directory, arguments.agents, arguments.heartbeat)
             )
         return
     # Use the same interpreter settings as the manager process.

@@ -85,8 +85,6 @@ class Worker:
         self._seen = seen
         caller = Caller(Kind.CALLER_WORKER, node_id, NodeRole.NODE_ROLE_WORKER, "10.0.0.1")
         self._metadata = ((CALLER_KEY, caller.to_metadata()),)
-        # Whether to make one call per heartbeat and report, like workers of older releases.
-        self.by_calls = False
         # The node description that the worker sends when it opens a session.
         self.description: NodeDescription | None = None
 
@@ -101,21 +99,14 @@ class Worker:
         self._session = self._stub.Session(request, metadata=self._metadata)
         first = await _message(self._session)
         self.id = first.session_id
-        if not self.by_calls:
-            self._reports = ReportStream(self._stub.Reports(metadata=self._metadata))
-            self._answers = asyncio.create_task(_until_ended(self._reports), name="answers")
-
-    @property
-    def answers(self) -> list[asyncio.Task[None]]:
-        """The asyncio task that reads the report stream and finishes when it closes. Empty with `by_calls`."""
-        return [] if self.by_calls else [self._answers]
+        self._reports = ReportStream(self._stub.Reports(metadata=self._metadata))
+        self.answers = asyncio.create_task(_until_ended(self._reports), name="answers")
 
     def close(self) -> None:
         """Close the session's streams."""
         for call in (self._session, self._assignments):
             call.cancel()
-        for answers in self.answers:
-            answers.cancel()
+        self.answers.cancel()
 
     async def listen(self) -> None:
         """Open the assignments stream, and wait for the first full assignment."""
@@ -139,20 +130,14 @@ class Worker:
     async def beat(self) -> float:
         """Send a heartbeat; returns the seconds until the next one is due."""
         request = HeartbeatRequest(session_id=self.id)
-        if self.by_calls:
-            answer = await self._stub.Heartbeat(request, metadata=self._metadata)
-        else:
-            answer = (await self._reports.ask(WorkerReport(heartbeat=request), LIMIT)).heartbeat
+        answer = (await self._reports.ask(WorkerReport(heartbeat=request), LIMIT)).heartbeat
         seconds: float = answer.period.ToNanoseconds() / 1e9
         return seconds
 
     async def report(self, tasks: Iterable[str], state: "TaskState.ValueType") -> None:
         updates = [UpdateTaskStatusRequest.Update(task_id=task_id, status=TaskStatus(state=state)) for task_id in tasks]
         request = UpdateTaskStatusRequest(session_id=self.id, updates=updates)
-        if self.by_calls:
-            await self._stub.UpdateTaskStatus(request, metadata=self._metadata)
-        else:
-            await self._reports.ask(WorkerReport(status=request), LIMIT)
+        await self._reports.ask(WorkerReport(status=request), LIMIT)
 
 
 async def _message(stream: Any) -> Any:

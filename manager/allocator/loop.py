@@ -88,7 +88,7 @@ class Allocator(WatchLoop):
                 case Cluster() as cluster:
                     if not isinstance(event.old, Cluster) or event.old.renumbering != cluster.renumbering:
                         self._dirty |= dict.fromkeys(cluster.renumbering.network_ids, "network")
-                    # A new feature level or new pools may allow networks to grow.
+                    # New pools may allow networks to grow.
                     self._unblock()
                 case _:
                     pass

@@ -16,18 +16,16 @@ import ipaddress
 from collections.abc import Iterable
 
 from flota.manager.allocator.addresses import Exhausted, Numbers, Subnet, Taken
-from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, IPV6_LENGTH, Pools, is_chosen
-from flota.v1 import features
+from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, IPV6_LENGTH, Pools
 from flota.v1.address_ranges import first_free, parsed
 from flota.v1.network_options import is_in_lan
 from flota.v1.node_reach import OWN_RANGE_IPV6
-from flota.v1.objects_pb2 import Cluster, Network
+from flota.v1.objects_pb2 import Network
 from flota.v1.types_pb2 import IpamConfig
 
 FIRST_VNI = 1 << 23
 LAST_VNI = (1 << 24) - 1
-# A network stops growing at this many IPv4 addresses. Growth requires a cluster feature level, because workers of the
-# first release do not give running tasks a route to a new subnet.
+# A network stops growing at this many IPv4 addresses.
 LARGEST = 1 << 16
 
 
@@ -282,11 +280,6 @@ def _subnets(network: Network) -> list[Subnet]:
     return [
         Subnet(config.subnet, config.gateway, config.range, config.reserved.values(), name) for config in network.ipam
     ]
-
-
-def may_grow(network: Network, cluster: Cluster | None) -> bool:
-    """Whether a full network gets more IPv4 subnets. It does not if the user specified a subnet or an address range."""
-    return features.supports(cluster, features.NETWORK_GROWTH) and is_chosen(network)
 
 
 def _asked(network: Network) -> list[IpamConfig]:

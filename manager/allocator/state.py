@@ -8,14 +8,14 @@ import copy
 from collections.abc import Iterator
 
 from flota.manager.allocator.addresses import Exhausted, Taken
-from flota.manager.allocator.networks import Networks, may_grow, version_of
+from flota.manager.allocator.networks import Networks, version_of
 from flota.manager.allocator.ports import Key, assign_ports, ingress_keys
 from flota.manager.allocator.retired_subnets import with_retired_in_use
 from flota.manager.allocator.slots import KeptAddresses
 from flota.manager.clock import timestamp
 from flota.manager.store import ReadTables
 from flota.manager.time_slicing import sorted_in_steps
-from flota.specs.networks.subnets import Pools, awaits_renumbering, bridges_of
+from flota.specs.networks.subnets import Pools, awaits_renumbering, bridges_of, is_chosen
 from flota.specs.sort_keys import creation_order
 from flota.v1.address_ranges import ranges_of
 from flota.v1.network_options import PREDEFINED, is_in_lan
@@ -103,9 +103,12 @@ class Allocation:
                 )
 
     def grow_network(self, network_id: str) -> Network | None:
-        """Return a copy of a full network with an added subnet, or None if it may not grow. Raises Exhausted."""
-        network, cluster = self._tables.networks.get(network_id), next(iter(self._tables.clusters), None)
-        return self._choosing().grow(network) if network is not None and may_grow(network, cluster) else None
+        """Return a copy of a full network with an added subnet, or None if the user gave its subnet or range.
+
+        Raises Exhausted.
+        """
+        network = self._tables.networks.get(network_id)
+        return self._choosing().grow(network) if network is not None and is_chosen(network) else None
 
     def is_growing(self, network_id: str) -> bool:
         """Whether the network is about to get a subnet, either its first or an additional one."""

@@ -22,7 +22,7 @@ from flota.manager.volumes.placement import replaced_volumes
 from flota.manager.volumes.placement.users import services_naming, writers_of_copies
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable, Unsupported
-from flota.v1 import dispatcher_pb2_grpc, features
+from flota.v1 import dispatcher_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import (
     AnnounceRestartRequest,
@@ -31,8 +31,6 @@ from flota.v1.dispatcher_pb2 import (
     AssignmentsRequest,
     AttachNetworkRequest,
     AttachNetworkResponse,
-    ConfirmAssignmentsRequest,
-    ConfirmAssignmentsResponse,
     EndSessionRequest,
     EndSessionResponse,
     GetKeptVolumesRequest,
@@ -50,8 +48,6 @@ from flota.v1.dispatcher_pb2 import (
     SessionRequest,
     TellSilentNodesRequest,
     TellSilentNodesResponse,
-    UpdateTaskStatusRequest,
-    UpdateTaskStatusResponse,
     WorkerReport,
 )
 from flota.v1.images_pb2 import (
@@ -212,7 +208,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return heartbeat_response(period, self._clock.now(), self._now().absent_nodes)
 
     async def Reports(self, reports: AsyncIterator[WorkerReport], context: Any) -> AsyncIterator[ReportAnswer]:
-        """Handle a stream of reports. Each answer carries the error that the equivalent unary RPC would raise."""
+        """Answer each report of a stream. An error becomes that report's answer."""
         node_id = current_caller().node_id
         stream = ReportStream(
             lambda request: self._heartbeat(node_id, request),
@@ -224,24 +220,12 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         async for answer in stream.answers(reports):
             yield answer
 
-    async def UpdateTaskStatus(self, request: UpdateTaskStatusRequest, context: Any) -> UpdateTaskStatusResponse:
-        """Raises Unavailable, FailedPrecondition (the session is over), PermissionDenied, InvalidArgument."""
-        await self._now().update_status(current_caller().node_id, request.session_id, request.updates)
-        return UpdateTaskStatusResponse()
-
     async def Assignments(self, request: AssignmentsRequest, context: Any) -> AsyncIterator[AssignmentsMessage]:
         """Raises Unavailable, FailedPrecondition (the session is over)."""
         term = await self._fresh()
         async for message in term.assignment_messages(current_caller().node_id, request.session_id):
-            for piece in fragments(message) if request.takes_fragments else (message,):
+            for piece in fragments(message):
                 yield piece
-
-    async def ConfirmAssignments(self, request: ConfirmAssignmentsRequest, context: Any) -> ConfirmAssignmentsResponse:
-        """Raises Unavailable, FailedPrecondition (the session is over)."""
-        self._now().confirm_assignments(
-            current_caller().node_id, request.session_id, request.sequence, request.cached_task_ids
-        )
-        return ConfirmAssignmentsResponse()
 
     async def AttachNetwork(self, request: AttachNetworkRequest, context: Any) -> AttachNetworkResponse:
         """Raises Unavailable, FailedPrecondition (the session is over, not attachable), NotFound (no such network)."""
@@ -261,13 +245,9 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     async def GetImageHolders(self, request: GetImageHoldersRequest, context: Any) -> GetImageHoldersResponse:
         """Return the nodes that have an image. A worker may ask only about the images of its own tasks and builds.
 
-        That limits what a compromised worker can learn. Raises Unavailable, or Unsupported while a downgrade to a
-        release without image ids is still possible.
+        That limits what a compromised worker can learn. Raises Unavailable.
         """
         term, caller = self._now(), current_caller()
-        cluster = self._store.cluster
-        if not request.reference.startswith("sha256:") and not features.supports(cluster, features.IMAGE_IDS):
-            raise Unsupported("images are called by their ids ten minutes after the last manager was upgraded")
         if caller.kind == Kind.CALLER_WORKER and not term.images.may_find(caller.node_id, request.reference):
             return GetImageHoldersResponse()
         found = term.images.holders.find(request.reference, caller.node_id)

@@ -32,6 +32,7 @@ class SessionContents:
             node=node,
             managers=self.managers,
             root_ca=self._root_ca,
+            # Workers of 0.10.0 use the stream of reports only if this is set.
             takes_reports=True,
             floating_addresses=_floating_addresses(cluster, node),
             succeeds_to_floating_addresses=node.id in cluster.floating_address_successors,

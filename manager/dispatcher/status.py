@@ -203,7 +203,7 @@ class StatusWriter:
         status.applied_by = self._applied_by
         status.boot_id = node.description.boot_id if node is not None else ""
         note_start(stored, changed)
-        note_download(changed, self._store.clusters)
+        note_download(changed)
         tx.update(changed)
         starts = stored.status.state < TaskState.TASK_STATE_RUNNING == status.state
         return _STARTED if starts else "taken"

@@ -45,7 +45,6 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.specs.networks.ip_versions import mismatch_at_join
 from flota.specs.networks.required_tunnels import cuts_at
-from flota.v1 import features
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
 from flota.v1.images_pb2 import HeldImages
 from flota.v1.node_addresses import node_address
@@ -319,7 +318,7 @@ class Term:
             return
         now = self._time()
         rough = self._round_trips.to_store(node, self._presence.delay.at(now), now)
-        if rough is not None and features.supports(self._store.cluster, features.ROUND_TRIPS):
+        if rough is not None:
             self._nodes.want(node.id, StatusChange(NodeState.NODE_STATE_READY, "", round_trip_ms=rough))
 
     def _record_task_memory(self, node_id: str, usage: NodeUsage) -> None:

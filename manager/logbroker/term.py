@@ -9,7 +9,6 @@ from flota.manager.logbroker.subscription import Subscription
 from flota.manager.store import Event, Store, WatchClosed
 from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied
 from flota.specs.node_names import node_name
-from flota.v1 import features
 from flota.v1.ids import new_id
 from flota.v1.logs_pb2 import LogMessage, PublishLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -119,25 +118,9 @@ class Term:
         if node is None:
             subscription.warn(node_id, "was removed from the cluster: lines are missing", is_gone=True)
         elif listener is not None:
-            self._ask(subscription, node_id, listener)
+            listener.tell(subscription.question(node_id))
         elif node.status.state == NodeState.NODE_STATE_DOWN:
             subscription.warn(node_id, "is down: lines are missing", is_gone=True)
-
-    def _ask(self, subscription: Subscription, node_id: str, listener: Listener) -> None:
-        """Send the subscription to a worker. Warn the subscriber if the worker's release would ignore some options."""
-        node = self._store.nodes.get(node_id)
-        if node is not None and not features.supports(node, features.LOG_SEARCH):
-            options, release = subscription.options, f"runs flota {node.description.engine.version}"
-            has_archive = features.supports(node, features.LOG_ARCHIVE)
-            if options.HasField("search") or (options.text and not has_archive):
-                limit = "can only search a task's log for one text" if has_archive else "cannot search logs"
-                subscription.warn(node_id, f"{release}, which {limit}: lines are missing")
-                return
-            if options.archived and not has_archive:
-                subscription.note(node_id, f"{release}, which keeps no logs of removed tasks: lines may be missing")
-            if options.tail and options.tail_in_range and not options.text:
-                subscription.note(node_id, f"{release}, which applies --tail before --until: lines may be missing")
-        listener.tell(subscription.question(node_id))
 
     def _name_of(self, node_id: str) -> str:
         node = self._store.nodes.get(node_id)
@@ -155,7 +138,7 @@ class Term:
         LISTENERS.set(len(self._listeners))
         for subscription in self._subscriptions.values():
             if node_id in subscription and not subscription.is_done(node_id):
-                self._ask(subscription, node_id, listener)
+                listener.tell(subscription.question(node_id))
         return listener
 
     def stop_listening(self, node_id: str, listener: Listener) -> None:
@@ -242,7 +225,7 @@ class Term:
                 self._involve(subscription, task.node_id)
             elif began and subscription.is_done(task.node_id) and (listener := self._listeners.get(task.node_id)):
                 # The worker had finished this subscription, and now has a new task to follow.
-                self._ask(subscription, task.node_id, listener)
+                listener.tell(subscription.question(task.node_id))
 
     def _warn_of(self, node_id: str, why: str) -> None:
         for subscription in self._subscriptions.values():

@@ -59,5 +59,5 @@ async def _ask(calls: NodeCalls, node_id: str, request: ProbeTasksRequest) -> bo
     try:
         return (await calls.ask(node_id, _PROBE_TASKS, request, ProbeTasksResponse)).answered
     except FlotaError:
-        # That node is unreachable too, or has a release before 0.5.0.
+        # That node is unreachable too.
         return False

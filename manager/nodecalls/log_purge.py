@@ -8,7 +8,6 @@ from flota.manager.store import Store
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied
 from flota.specs.node_names import node_name
-from flota.v1 import features
 from flota.v1.error_reasons import Reason
 from flota.v1.logs_pb2 import LogSelector, PurgeLogsResponse, PurgeNodeLogsRequest
 from flota.v1.objects_pb2 import Node
@@ -42,7 +41,7 @@ async def purge_logs(selector: LogSelector, caller: Caller, store: Store, nodes:
         total.not_archived += answer.not_archived
 
     await store.catch_up()
-    await asyncio.gather(*(ask(node) for node in store.nodes if features.supports(node, features.LOG_ARCHIVE)))
+    await asyncio.gather(*map(ask, store.nodes))
     if total.of_other_stacks and not total.deleted:
         own = listed(caller.stacks)
         raise PermissionDenied(

@@ -42,7 +42,7 @@ def trial_networks(
         network.ipam.add(subnet=str(_SUBNET))
         request.networks.append(network)
         for host, node in enumerate(nodes, 1):
-            if network_id == _PLAIN or (node.description.tunnel_keys and holds_trials(node)):
+            if network_id == _PLAIN or node.description.tunnel_keys:
                 endpoint = endpoint_of(node, vtep_of(node, tunnels), macs)
                 peer = node_peer(network_id, node.id, endpoint, lambda one: one == _ENCRYPTED)
                 peer.addresses.append(f"{_SUBNET[host]}/{_SUBNET.prefixlen}")
@@ -60,14 +60,6 @@ def as_seen_by(
     apart = {one.id for one in nodes if are_apart(node, one, tunnels)}
     peers = [peer for peer in request.peers if peer.tunnel_keys or peer.node_id not in apart]
     return HoldTrialRequest(networks=request.networks, peers=peers)
-
-
-def holds_trials(node: Node) -> bool:
-    """Whether the node's release supports trial networks, which were added together with renumbering.
-
-    A tunnel to an older worker would have no handshake, and count as broken.
-    """
-    return node.description.renumbers_networks
 
 
 def trials_of(
@@ -115,8 +107,7 @@ def without_passing_tasks(paths: Iterable[CheckedPath], tables: ReadTables) -> l
 
     def counts(path: CheckedPath) -> bool:
         asker = tables.tasks.get(path.task_id)
-        # A worker of an earlier release does not report the probing task.
-        if path.task_id and (asker is None or not is_ready(asker)):
+        if asker is None or not is_ready(asker):
             return False
         ready_tasks = filter(is_ready, tables.tasks.by("node", path.node_id))
         places = (place for task in ready_tasks for place in task.networks if place.network_id == path.network_id)

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator, Sequence
 
-from flota.manager.nodecalls.network_probes import holds_trials, is_open, may_probe
+from flota.manager.nodecalls.network_probes import is_open, may_probe
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service
@@ -21,7 +21,7 @@ def asker_of(target: Node, group: Sequence[Node]) -> Node:
     """Choose the node that probes `target`: the next in `group` that can reach its ports, or else `target` itself."""
     at = [one.id for one in group].index(target.id)
     others = (*group[at + 1 :], *group[:at])
-    return next((one for one in others if holds_trials(one) and is_open(target, one)), target)
+    return next((one for one in others if is_open(target, one)), target)
 
 
 def own_ports_by_asker(
@@ -36,7 +36,7 @@ def own_ports_by_asker(
         asker.id: [
             port
             for target in group
-            if (asker.id in added or target.id in added) and holds_trials(asker)
+            if asker.id in added or target.id in added
             if may_probe(asker, target, tunnels) and is_open(target, asker)
             for port in own[target.id]
         ]

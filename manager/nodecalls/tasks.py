@@ -14,9 +14,9 @@ from flota.manager.nodecalls.task_lookup import any_task, ready_task, running_ta
 from flota.manager.nodecalls.task_stats import Rounds
 from flota.manager.store import ReadTables, Store
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import InvalidArgument, PermissionDenied, Unsupported
+from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.specs.services.command_lines import PS_NAMES_ONLY, PS_REFUSAL, is_default_ps
-from flota.v1 import features, tasks_pb2_grpc
+from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_one_off
 from flota.v1.tasks_pb2 import (
@@ -77,11 +77,10 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
                 yield AttachResponse.FromString(answer)
 
     async def Forward(self, requests: AsyncIterator[ForwardRequest], context: Any) -> AsyncIterator[ForwardResponse]:
-        """Raises the same errors as Exec, and Unsupported if the task's node runs too old a release."""
+        """Raises the same errors as Exec."""
         first = await _first("a forwarded connection", requests)
         task = await self._named(first.start, ready_task)
         check_entry(self._store.trial(), current_caller(), task, "forward")
-        self._check_node(task, features.FORWARDED_PORTS)
         async with aclosing(self._stream_to_node(task, "Forward", first, requests)) as answers:
             async for answer in answers:
                 yield ForwardResponse.FromString(answer)
@@ -91,7 +90,6 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         first = await _first("a copy", requests)
         task = await self._named(first.start)
         check_entry(self._store.trial(), current_caller(), task, "cp")
-        self._check_node(task, features.TASK_COPIES)
         async with aclosing(self._stream_to_node(task, "Copy", first, requests)) as answers:
             async for answer in answers:
                 yield CopyResponse.FromString(answer)
@@ -126,11 +124,6 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         task = find(self._store, request.task)
         request.task = task.id
         return task
-
-    def _check_node(self, task: Task, feature: features.Feature) -> None:
-        node = self._store.nodes.get(task.node_id)
-        if node is not None and not features.supports(node, feature):
-            raise Unsupported(features.node_refusal(node, feature))
 
     def _stream_to_node(self, task: Task, method: str, first: R, rest: AsyncIterator[R]) -> AsyncGenerator[bytes, None]:
         """Forward a request stream to the task's node, and return its responses."""

@@ -7,7 +7,7 @@ from typing import Any
 
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
-from flota.rpc.errors import FailedPrecondition, FlotaError, Internal, InvalidArgument, PermissionDenied
+from flota.rpc.errors import FailedPrecondition, FlotaError, Internal, InvalidArgument
 from flota.v1 import upgrades_pb2_grpc
 from flota.v1.types_pb2 import NodeState
 from flota.v1.upgrades_pb2 import (
@@ -25,12 +25,6 @@ _SERVICE = "/flota.v1.NodeUpgrades/"
 # The number of nodes queried at once, and each node's timeout in seconds. A node may have to fetch package lists.
 _AT_ONCE = 50
 _LIMIT = 150.0
-# The error for a node whose release does not have this service.
-_TOO_OLD = (
-    "its flota is too old to upgrade itself: install the new release there by hand this time "
-    "(docs/reference/upgrades.md)"
-)
-_KEEPS_NONE = "its flota is too old to keep packages: install the file there with apt this time"
 
 
 class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
@@ -64,8 +58,6 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
                 release = await self._nodes.ask(node_id, f"{_SERVICE}CheckReleases", request, NodeRelease)
         except TimeoutError:
             release = NodeRelease(error=f"it has not answered for {_LIMIT:.0f} s")
-        except PermissionDenied:
-            release = NodeRelease(error=_TOO_OLD)
         except FlotaError as error:
             release = NodeRelease(error=str(error))
         release.node_id = node_id
@@ -75,10 +67,7 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
         """Raises InvalidArgument, NotFound and Unavailable (for the node), and the node's own errors."""
         if not request.node_id:
             raise InvalidArgument("node_id is missing: which node?")
-        try:
-            return await self._nodes.ask(request.node_id, f"{_SERVICE}BeginUpgrade", request, Upgrade)
-        except PermissionDenied:
-            raise FailedPrecondition(_TOO_OLD) from None
+        return await self._nodes.ask(request.node_id, f"{_SERVICE}BeginUpgrade", request, Upgrade)
 
     async def GetPackage(self, request: GetPackageRequest, context: Any) -> AsyncGenerator[PackagePart, None]:
         """Raises NotFound and Unavailable (for the node), and the node's own errors."""
@@ -86,12 +75,9 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
         async def only() -> AsyncIterator[bytes]:
             yield request.SerializeToString()
 
-        try:
-            async with aclosing(self._nodes.call(request.node_id, f"{_SERVICE}GetPackage", only())) as parts:
-                async for part in parts:
-                    yield PackagePart.FromString(part)
-        except PermissionDenied:
-            raise FailedPrecondition(_KEEPS_NONE) from None
+        async with aclosing(self._nodes.call(request.node_id, f"{_SERVICE}GetPackage", only())) as parts:
+            async for part in parts:
+                yield PackagePart.FromString(part)
 
     async def PutPackage(self, request_iterator: AsyncIterator[PackagePart], context: Any) -> Package:
         """Raises InvalidArgument, NotFound and Unavailable (for the node), and the node's own errors."""
@@ -127,8 +113,6 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
             async with aclosing(self._nodes.call(node_id, f"{_SERVICE}PutPackage", requests())) as answers:
                 async for answer in answers:
                     return Package.FromString(answer)
-        except PermissionDenied:
-            raise FailedPrecondition(_KEEPS_NONE) from None
         except InvalidArgument as error:
             raise (broken[0] if broken else error) from None
         raise Internal(f"node {node_id} gave no answer to the upload of the package")

@@ -3,9 +3,10 @@
 import ipaddress
 from collections.abc import Iterator
 
-from flota.manager.allocator.networks import LARGEST, may_grow
+from flota.manager.allocator.networks import LARGEST
 from flota.manager.operations.references import publishes
 from flota.manager.store import ReadTables
+from flota.specs.networks.subnets import is_chosen
 from flota.specs.services.replicas import max_replicas
 from flota.v1.control_pb2 import NetworkUse
 from flota.v1.network_options import is_in_lan
@@ -59,7 +60,6 @@ def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
         return
     networks = [tables.networks.get(attachment.target) for attachment in spec.task.networks]
     networks += tables.networks.by("ingress", True) if publishes(spec) else ()
-    cluster = next(iter(tables.clusters), None)
     for network in filter(None, networks):
         use = use_of(tables, network)
         if not network.ipam:
@@ -70,7 +70,7 @@ def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
         needed = max_replicas(spec)
         if spec.endpoint.mode == EndpointSpec.MODE_VIP and not (network.spec.ingress or is_in_lan(network.spec)):
             needed += 1
-        size = max(use.size, LARGEST) if may_grow(network, cluster) else use.size
+        size = max(use.size, LARGEST) if is_chosen(network) else use.size
         free = size - use.used + _own(tables, service, network)
         if use.size and needed > free:
             yield (

@@ -828,9 +828,7 @@ class Raft:
         self._note_leader_contact(message)
         lost = False
         if message.commit > self.log.committed:
-            term = self.log.term(message.commit)
-            # Leaders of older releases name no term.
-            lost = term is None or message.log_term not in (0, term)
+            lost = self.log.term(message.commit) != message.log_term
             if not lost:
                 self.log.committed = message.commit
         self._send(self.leader, RaftMessage.TYPE_HEARTBEAT_RESPONSE, context=message.context, reject=lost)

@@ -5,8 +5,7 @@ for a term and commit other entries, after which an index and a term no longer i
 each term therefore carries a random id of its leader's process. Members send each other these term starts ahead of
 their messages, and ignore a member whose log conflicts with their own. rejoin.py repairs the side that gives way.
 
-The rules use only what Raft guarantees at all times, so a late report causes no false alarm. Releases before 0.6.0
-send no report, and conflict with nobody.
+The rules use only what Raft guarantees at all times, so a late report causes no false alarm.
 """
 
 import asyncio

@@ -118,15 +118,12 @@ class QuorumWatch:
         raft, own_time = self._raft, self._disk.current_write_time
         if raft.role is not Role.LEADER or own_time < deadlines.LEADER_WRITE_TIMEOUT:
             return None
-        # Members before 0.5.0 report no write time, so they count as quicker only than a disk that hangs.
-        hangs = own_time > deadlines.TOLERATED_PAUSE
         quicker = [
             member
             for member in self.members
             if member.voter
             and member.reachable
             and member.match >= min(raft.log.stable + 1, raft.log.last_index)
-            and (hangs or self._transport.timings_of(member.raft_id) is not None)
             and member.write_time * deadlines.QUICKER_DISK < own_time
         ]
         if not has_quorum(raft.conf, [member.raft_id for member in quicker]):

@@ -2,7 +2,6 @@
 
 Each batch carries its sender's clock. It also echoes the newest clock that has arrived from its receiver, advanced by
 the time since that arrival. The receiver subtracts the echo from its own clock, so the two clocks need not agree.
-Members before 0.9.0 send neither value, and count as near.
 """
 
 from dataclasses import dataclass, field
@@ -46,9 +45,6 @@ class RoundTrips:
 
     def record(self, batch: RaftBatch, sender: int, now: float) -> None:
         """Take a sample from a batch that has just arrived."""
-        if not batch.clock_ms:
-            self._lines.pop(sender, None)
-            return
         line = self._lines.get(sender) or self._lines.setdefault(sender, _Line())
         now_ms = _milliseconds(now)
         offset_ms = batch.clock_ms - now_ms
@@ -69,10 +65,6 @@ class RoundTrips:
         self._backlog_until = now + _BACKLOG_TIME
         for line in self._lines.values():
             line.sudden_delay = 0.0
-
-    def is_measured(self, raft_id: int) -> bool:
-        """Whether the member's release stamps its batches."""
-        return raft_id in self._lines
 
     def seconds(self, raft_id: int) -> float:
         """Return the round trip to a member; 0 on a LAN, and if it is unknown."""

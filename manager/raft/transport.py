@@ -186,8 +186,7 @@ class _Peer:
                     keepalive.cancel()
             # If the queue is empty, this sends an empty batch as a keepalive.
             batch, size = self._next_batch()
-            # Releases that measure no round trip do not reassemble fragments either.
-            if size > 2 * _BATCH_BYTES and self._round_trips.is_measured(self.member.raft_id):
+            if size > 2 * _BATCH_BYTES:
                 await self._write_fragments(call, batch.SerializeToString())
             else:
                 await call.write(self._with_reports(batch))
@@ -326,7 +325,7 @@ class RaftTransport:
         return self.servicer.problems.get(raft_id, "")
 
     def timings_of(self, raft_id: int) -> MemberTimings | None:
-        """Return the member's last report; None if it has sent none, as with releases before 0.5.0."""
+        """Return the member's last report; None if it has sent none yet."""
         return self.servicer.timings.get(raft_id)
 
     def send(self, message: RaftMessage) -> None:

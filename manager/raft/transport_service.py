@@ -139,7 +139,6 @@ class TransportServicer(RaftTransportServicer):
                     self._note(sender, batch.trouble)
                 if batch.HasField("sender"):
                     self.levels[sender] = batch.feature_level
-                    self.timings.pop(sender, None)
                     receiver.add_sender(batch.sender)
                 if batch.HasField("timings"):
                     # A submessage would keep the whole batch in memory.

@@ -11,14 +11,11 @@ from dataclasses import dataclass
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.networks.policy import needs_enforcement
 from flota.specs.rules.mounts import TEMPLATE
-from flota.specs.services.worker_features import needed_feature
-from flota.specs.volumes.copies import is_copied, is_leased
-from flota.v1.features import MAINTENANCE_TASKS, ONE_OFF_TASKS, Feature
 from flota.v1.network_options import PARENT_OPTION, is_encrypted, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.port_ranges import port_ranges
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import is_maintenance, is_one_off, template_slot
+from flota.v1.task_states import is_one_off, template_slot
 from flota.v1.types_pb2 import GenericResource, PlacementStrategy, PortConfig, Resources
 
 Port = tuple[int, int]
@@ -88,12 +85,8 @@ class Demand:
     # Named volumes that restrict the task to the nodes which have them, once any node does.
     volumes: tuple[str, ...] = ()
     homes: tuple[Binding, ...] = ()
-    # Whether a mount has copies or a lease, which an older worker would ignore.
-    copies: bool = False
-    # Whether the task has a network policy, which an older worker would ignore.
+    # Whether the task has a network policy, which not every node's kernel can enforce.
     policy: bool = False
-    # The feature needed for a container setting that an older worker would ignore.
-    feature: Feature | None = None
     # The parent devices of the task's LAN networks.
     devices: tuple[str, ...] = ()
     # Whether the task is on an unencrypted overlay network, which may or may not run through a tunnel.
@@ -102,7 +95,7 @@ class Demand:
     # is a one-off task with a volume.
     despite_pressure: bool = False
     # Let the task use the memory reserved for the system, because it needs no more than its predecessor on the
-    # candidate node. The predecessor may be using that memory if it predates the node's upgrade or promotion.
+    # candidate node. The predecessor may be using that memory if it predates the node's promotion.
     despite_reserve: bool = False
     # Ignore the default replica limit, which the node may already exceed, because the task's predecessor stops there.
     despite_default_maximum: bool = False
@@ -140,18 +133,10 @@ class Demand:
             is_single=is_single,
             binpack=(placement.strategy or strategy) == BINPACK and fills_nodes(task.spec),
             volumes=bound_volumes(task),
-            copies=any(is_copied(mount) or is_leased(mount) for mount in spec.container.mounts),
             policy=needs_enforcement(task),
-            feature=_needed_feature(task),
             devices=_devices(task, find_network),
             plain_networks=_has_plain_networks(task, find_network),
         )
-
-
-def _needed_feature(task: Task) -> Feature | None:
-    if is_maintenance(task):
-        return MAINTENANCE_TASKS
-    return ONE_OFF_TASKS if is_one_off(task) else needed_feature(task.spec)
 
 
 def spread_preferences(spec: TaskSpec) -> tuple[str, ...]:

@@ -21,7 +21,6 @@ from flota.specs.limits import ALL_OF_NODE, DEFAULT_REPLICAS_PER_NODE
 from flota.specs.node_names import node_name
 from flota.specs.status_phrases import INSUFFICIENT_RESOURCES, MOVES_TO, NO_SUITABLE_NODE, UNMET_CONSTRAINTS
 from flota.specs.syntax.units import format_size
-from flota.v1 import features
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Task
 from flota.v1.platforms import platform_fits
@@ -207,10 +206,6 @@ def _no_devices(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     return f"it has no network device {', '.join(_missing_devices(demand.devices, info))}, which leads to the LAN"
 
 
-def _feature_name(demand: Demand) -> str:
-    return demand.feature.what if demand.feature is not None else ""
-
-
 READY = Filter(
     "ready",
     lambda demand: (demand.despite_drain, demand.despite_pressure),
@@ -290,28 +285,12 @@ FILTERS: tuple[Filter[Any], ...] = (
         is_lasting=False,
     ),
     Filter(
-        "release",
-        lambda demand: demand.copies,
-        lambda _, info, nodes: info.node.description.copies_volumes,
-        "flota on 1 node is too old for copies and leases",
-        "flota on {n} nodes is too old for copies and leases",
-        lambda demand, info, nodes: "its flota is too old for copies and leases: upgrade it",
-    ),
-    Filter(
-        "features",
-        lambda demand: demand.feature,
-        lambda feature, info, nodes: features.supports(info.node, feature),
-        "flota on 1 node is too old for {feature}",
-        "flota on {n} nodes is too old for {feature}",
-        lambda demand, info, nodes: f"its flota is too old for {_feature_name(demand)}: upgrade it",
-    ),
-    Filter(
         "network policy",
         lambda demand: demand.policy,
         lambda _, info, nodes: info.node.description.enforces_policy,
-        "flota or the kernel on 1 node cannot limit who may connect",
-        "flota or the kernel on {n} nodes cannot limit who may connect",
-        lambda demand, info, nodes: "its flota is too old for allow_from and allow, or its kernel lacks nft netdev",
+        "the kernel on 1 node cannot limit who may connect",
+        "the kernel on {n} nodes cannot limit who may connect",
+        lambda demand, info, nodes: "its kernel lacks nft netdev, which allow_from and allow need",
     ),
     Filter(
         "network devices",
@@ -426,9 +405,9 @@ def explain_with_causes(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSe
     refused = Counter(refusal.name for info in infos if (refusal := first_refusal(demand, info, nodes)) is not None)
     words = {one.name: one for one in FILTERS}
     order = {one.name: place for place, one in enumerate(FILTERS)}
-    details = {"devices": " or ".join(demand.devices), "feature": _feature_name(demand)}
+    devices = " or ".join(demand.devices)
     reasons = [
-        (words[name].one if count == 1 else words[name].many).format(n=count, **details)
+        (words[name].one if count == 1 else words[name].many).format(n=count, devices=devices)
         for name, count in sorted(refused.items(), key=lambda item: (-item[1], order[item[0]]))
     ]
     reasons += _pressures(demand, infos, nodes)

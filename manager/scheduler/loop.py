@@ -39,7 +39,6 @@ from flota.specs.node_names import node_name
 from flota.specs.ownership import queue_owner
 from flota.specs.rollout.lifecycle import was_assigned
 from flota.specs.sort_keys import creation_order
-from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -399,8 +398,6 @@ class Scheduler(WatchLoop):
             if after != task.room_after or task.status.error != why:
                 changes.append((task_id, task.status.state, why, after))
 
-        # A leader of an earlier release would rewrite the error, and keep its codes.
-        causes = outcome.causes if features.supports(self._store.cluster, features.PLACEMENT_CAUSES) else {}
         for start in range(0, len(changes), _TASKS_PER_TRANSACTION):
             pack = changes[start : start + _TASKS_PER_TRANSACTION]
 
@@ -411,7 +408,7 @@ class Scheduler(WatchLoop):
                         continue
                     explained = copy.deepcopy(stored)
                     explained.status.error = why
-                    explained.status.causes[:] = causes.get(task_id, ())
+                    explained.status.causes[:] = outcome.causes.get(task_id, ())
                     if state == TaskState.TASK_STATE_PENDING:
                         explained.status.message = why
                     explained.room_after = after

@@ -3,8 +3,8 @@
 A mark has three more uses: it is the number of the routing table for replies, its lower half is a conntrack zone, and
 read as an IPv4 address it is the replies' next hop. Marks never leave the node, so each node chooses its own.
 
-The preferred mark is the last four bytes of the other node's MAC, as in earlier releases. For an IPv6 node those bytes
-are arbitrary, and may form an address that the kernel refuses as a next hop, such as a multicast address.
+The preferred mark is the last four bytes of the other node's MAC. For an IPv6 node those bytes are arbitrary, and may
+form an address that the kernel refuses as a next hop, such as a multicast address.
 """
 
 from collections.abc import Iterable, Mapping, Set

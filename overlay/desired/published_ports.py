@@ -35,7 +35,7 @@ _PROTOCOLS = {PortConfig.PROTOCOL_TCP: "tcp", PortConfig.PROTOCOL_UDP: "udp", Po
 # The hash seed is fixed, so that all nodes hash a client to the same bucket.
 _SEED = 1
 _HOLD = f"tcp flags syn limit rate {MAX_HELD_RATE}/second burst {MAX_HELD_RATE} packets drop"
-# The chains of single ports come first: after a downgrade, a release without ranges adds one for each port.
+# The chains of single ports come first.
 _RANGES_HOOK = "{ type nat hook prerouting priority dstnat + 1; policy accept; }"
 
 
@@ -297,7 +297,7 @@ def _elements(node: Mapping[NodePort, tuple[str, ...]]) -> tuple[set[tuple[str, 
 
 
 def node_reload(node: Mapping[NodePort, tuple[str, ...]]) -> str:
-    """Like `node_change`, for maps that another release or program may have filled."""
+    """Like `node_change`, for maps that an earlier worker or another program may have filled."""
     flushes = "".join(f"flush map inet flota {name}\n" for name in ("published", "published6", "local", "local6"))
     return f"{flushes}flush chain inet flota ranges\n{node_change(NodePorts(), node)}"
 

@@ -29,17 +29,15 @@ class SavedNames:
     def load(self) -> Model:
         """Return the last worker's model. It is empty and not `complete` if that worker has saved none."""
         model = Model()
-        # Releases before 0.6.0 write only the file of worker/saved_networks.py, which lacks the node-local networks.
-        for path in (self._path, self._path.with_name("saved-networks")):
-            try:
-                changes = parse_message(path.read_bytes(), AssignmentsMessage, path).changes
-            except FileNotFoundError:
-                continue
-            except (OSError, Unreadable) as error:
-                _log.warning("cannot read the DNS names of the last worker", reason=str(error))
-                continue
-            model.apply(changes, complete=True)
-            model.local = {network.id for network in model.networks.values() if network.local}
+        try:
+            changes = parse_message(self._path.read_bytes(), AssignmentsMessage, self._path).changes
+        except FileNotFoundError:
+            return model
+        except (OSError, Unreadable) as error:
+            _log.warning("cannot read the DNS names of the last worker", reason=str(error))
+            return model
+        model.apply(changes, complete=True)
+        model.local = {network.id for network in model.networks.values() if network.local}
         return model
 
     def save(self, model: Model, changes: Sequence[AssignmentChange], complete: bool) -> None:

@@ -46,7 +46,7 @@ class Sockets:
 
 
 class RawSockets(Sockets):
-    """Serves UDP through raw(7), which leaves the port free for the next worker, of whichever release."""
+    """Serves UDP through raw(7), which leaves the port free for the next worker."""
 
     def receive(self) -> tuple[bytes, Client]:
         packet, (address, _) = super().receive()

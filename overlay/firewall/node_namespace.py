@@ -124,8 +124,7 @@ class NodeNamespace:
         listening = "" if self._underlay.is_translated else self._underlay.address
         self._tunnelled = frozenset()
         rules = firewall.node_rules(self._underlay.port, listening) + self._docker.rules()
-        _, peers = self._known
-        self._load_peers(rules if any(map(is_tunnel_address, peers)) else rules + firewall.no_checksum_removal())
+        self._load_peers(rules)
 
     def _load_peers(self, rules: str = "") -> None:
         """Load `rules`, and in the same transaction everything that depends on the peers."""

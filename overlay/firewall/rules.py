@@ -25,7 +25,6 @@ GATE = "flota-gate"
 # The table of ingress/allow_lists.py.
 ALLOW_LISTS = "flota-allow"
 SEGMENT_SIZES = "table bridge flota-mss"
-MARK_REMOVAL = "chain routed"
 # Docker's NAT chains have the priority -100. Of two chains with the same priority, the one that was added last wins.
 _BEFORE_DOCKER = -101
 PRECEDE_DOCKER = "add element inet flota before_docker { ipv4 : goto to_ports, ipv6 : goto to_ports }\n"
@@ -205,11 +204,6 @@ add rule inet flota checksums iifname "{WAN_PREFIX}*" meta nfproto ipv4 udp dpor
 """
 
 
-def no_checksum_removal() -> str:
-    """Return commands that delete the chain of `checksum_removal` if it exists. Release 0.3.0 had it on every node."""
-    return "".join(f"{verb} chain inet flota checksums\n" for verb in ("add", "flush", "delete"))
-
-
 def known_peers(identifiers: Iterable[int], peers: Iterable[str]) -> str:
     """Return commands that accept frames with these VXLAN identifiers only from `peers`."""
     addresses = sorted(peers)
@@ -267,19 +261,6 @@ def _elements(elements: Iterable[str]) -> str:
     return f"elements = {{ {listed} }}" if listed else ""
 
 
-def mark_removal() -> str:
-    """Return rules for a network's namespace that clear the marks of `network_rules` after routing.
-
-    Otherwise the node's own routing rules would see the marks on the VXLAN packet. VPNs have such rules: Tailscale
-    keeps packets whose mark has 0x08 as its second byte out of its tunnel.
-    """
-    return f"""
-table inet flota {{ {MARK_REMOVAL} {{ type filter hook postrouting priority mangle; policy accept; }}; }}
-flush chain inet flota routed
-add rule inet flota routed meta mark set 0
-"""
-
-
 def network_rules(*, ingress: bool) -> str:
     """Return the rules for a network's namespace. Outgoing packets are masqueraded with the uplink's address.
 
@@ -289,6 +270,9 @@ def network_rules(*, ingress: bool) -> str:
     Each entry node also has its own conntrack zone, for the original direction only. A client may use the same source
     port through several nodes. If those connections reach the same task, the zones let the kernel tell them apart and
     give the second one another port.
+
+    The chain `routed` clears the marks, which the node's own routing rules would otherwise see on the VXLAN packet.
+    VPNs have such rules: Tailscale keeps packets whose mark has 0x08 as its second byte out of its tunnel.
     """
     rules = """
 table inet flota {
@@ -324,9 +308,13 @@ table inet flota {
         ct state new iifname "br0" ct mark set ether saddr map @entries
         ct mark != 0 ct direction reply iifname "br0" meta mark set ct mark
     }
+    chain routed {
+        type filter hook postrouting priority mangle; policy accept;
+        meta mark set 0
+    }
 }
 """
-    return rules + (entry_nodes + mark_removal() if ingress else "")
+    return rules + (entry_nodes if ingress else "")
 
 
 def inner_rules(near: str, near_ipv6: str = "") -> str:

@@ -54,14 +54,9 @@ class _Table:
         self.has_ipv6 = "table ip6 flota" in libnftables.load("list tables ip6")
         # List one table per call. In a combined call, libnftables caches only the last table and misses the first.
         for family in ("ip", "ip6") if self.has_ipv6 else ("ip",):
-            listing = libnftables.load(f"list table {family} flota")
-            addresses, rows = balance.loaded(listing)
+            addresses, rows = balance.loaded(libnftables.load(f"list table {family} flota"))
             self.balance |= addresses
             self.rows |= rows
-            if not messages.has_current_chains(listing):
-                self.kernel.commit(
-                    messages.base_chains(4, ADDRESS, PORT) if family == "ip" else messages.base_chains(6)
-                )
         self.paths = dict.fromkeys(self.balance, frozenset())
 
     def may_have_stale_flows(self, narrowed: Set[str]) -> bool:

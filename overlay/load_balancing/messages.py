@@ -64,17 +64,12 @@ def new_table(version: int, resolver: str = "", port: int = 0) -> tuple[bytes, .
         nft.new_table(version),
         nft.new_address_set(version, _SERVICES, to_verdicts=True),
         nft.new_address_set(version, _ADDRESSES),
-        *base_chains(version, resolver, port),
+        *_base_chains(version, resolver, port),
     )
 
 
-def has_current_chains(listing: str) -> bool:
-    """Whether a table has the rules of `base_chains`. Those of releases before 0.6.0 do not."""
-    return f"set {_CALLED} " in listing
-
-
-def base_chains(version: int, resolver: str = "", port: int = 0) -> tuple[bytes, ...]:
-    """Return the messages that add the base chains to a table, or replace those of an earlier release."""
+def _base_chains(version: int, resolver: str, port: int) -> tuple[bytes, ...]:
+    """Return the messages that add the base chains to a table."""
     protocols = (socket.IPPROTO_UDP, socket.IPPROTO_TCP) if resolver else ()
     translation = nft.record_destination(version, _CALLED, _CALLED_MASK), nft.by_destination(version, _SERVICES)
     refusal = nft.accept_established(), *(nft.refuse(version, _ADDRESSES, with_reset) for with_reset in (True, False))
@@ -84,7 +79,6 @@ def base_chains(version: int, resolver: str = "", port: int = 0) -> tuple[bytes,
         nft.new_chain(version, _REFUSE, "filter", 0),
         nft.new_chain(version, _PREROUTING, "nat", -100, nft.PREROUTING),
         nft.new_chain(version, _FORWARD, "filter", 0, nft.FORWARD),
-        *(nft.flush_chain(version, chain) for chain in (_OUTPUT, _REFUSE)),
         *(nft.new_rule(version, _OUTPUT, nft.to_other_port(one, resolver, 53, port)) for one in protocols),
         *(nft.new_rule(version, chain, rule) for chain in (_OUTPUT, _PREROUTING) for rule in translation),
         *(nft.new_rule(version, chain, rule) for chain in (_REFUSE, _FORWARD) for rule in refusal),

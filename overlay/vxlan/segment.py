@@ -330,9 +330,6 @@ class Segment:
             self._set_up()
             self._limit_segment_size(network)
             if network.spec.internal or "table inet flota\n" in libnftables.load("list tables inet"):
-                if network.spec.ingress and firewall.MARK_REMOVAL not in libnftables.load("list chains inet"):
-                    # A release before 0.3.0 created the network.
-                    libnftables.load(firewall.mark_removal())
                 return not had_uplink
             libnftables.load(firewall.network_rules(ingress=network.spec.ingress))
         self._entries.mark()

@@ -15,10 +15,9 @@ from flota.manager.task_status import note_download
 from flota.specs.rollout.port_hints import port_hint
 from flota.specs.status_phrases import causes_of, download_progress
 from flota.v1 import clones
-from flota.v1.features import LEVEL
 from flota.v1.listening_ports import LONG_TIMEOUT
 from flota.v1.local_pb2 import InfoResponse
-from flota.v1.objects_pb2 import Cluster, Task
+from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from tests.garbling import garbled
 from tests.unit.worker.node import Life, Node, task, virtual
@@ -36,7 +35,7 @@ def as_in_0_9_0(status: TaskStatus) -> TaskStatus:
 def extends_deadline(status: TaskStatus) -> bool:
     stored = Task(status=status)
     stored.status.applied_at.seconds = 7
-    note_download(stored, [Cluster(feature_level=LEVEL)])
+    note_download(stored)
     return stored.download_advanced_at.seconds == 7
 
 

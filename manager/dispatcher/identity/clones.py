@@ -194,5 +194,5 @@ class Clones:
 
 
 def _differ(one: str, other: str) -> bool:
-    """Whether both values are set and differ. Older workers report no boot id."""
+    """Whether both values are set and differ."""
     return bool(one and other) and one != other

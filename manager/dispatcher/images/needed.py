@@ -13,7 +13,6 @@ from flota.manager.store import Store, Transaction
 from flota.rpc.errors import NotFound
 from flota.specs.services.task_images import images_of
 from flota.stacks import records
-from flota.v1 import features
 from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Config, Service, ServiceHistory
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
@@ -59,10 +58,9 @@ class NeededImages:
     async def among(self, references: Sequence[str], *, recent_only: bool = False) -> list[str]:
         """Return the ids, digests and full names in `references` that are needed.
 
-        With `recent_only`, old revisions do not count, once every manager would refuse a rollback to them.
+        With `recent_only`, old revisions do not count.
         """
-        is_narrowed = recent_only and features.supports(self._store.cluster, features.REMOVED_IMAGES)
-        needs = await (self._recent_needs() if is_narrowed else self._needs())
+        needs = await (self._recent_needs() if recent_only else self._needs())
         return await asyncio.to_thread(_among, references, needs)
 
     async def record_removal(self, node_id: str, references: Sequence[str]) -> None:

@@ -5,7 +5,6 @@ import copy
 from collections.abc import Mapping
 
 from flota.manager.changes import Group, commit
-from flota.manager.orchestrator.supervision.replacement import supports_standby
 from flota.manager.store import Store
 from flota.specs.services.task_images import images_of
 from flota.v1.objects_pb2 import Service
@@ -26,8 +25,6 @@ class OnlyCopies:
 
     async def store(self, found: Mapping[str, str]) -> None:
         """Store the single-copy images in their services. `found` maps each image reference to its node's hostname."""
-        if not supports_standby(self._store):
-            return
         now, groups, differing = asyncio.get_running_loop().time(), [], {}
         away = {one.description.hostname for one in self._store.nodes if one.status.state != NodeState.NODE_STATE_READY}
         for service in self._store.services:

@@ -30,7 +30,6 @@ from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.image_ownership import image_key
 from flota.specs.rules.images import same_registry
 from flota.specs.services.task_images import images_of
-from flota.v1 import features
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import KeepImageRequest
 from flota.v1.objects_pb2 import Node, Service
@@ -109,8 +108,6 @@ class ImageReplicator:
 
     async def _check_services(self, holders: ImageHolders, group: TaskGroup) -> None:
         """Check new claims to private images, and start the missing copies of each service's images."""
-        if not features.supports(self._store.cluster, features.SERVICE_IMAGE_COPIES):
-            return
         standby_ids = standbys(self._store)
         claims: set[Claim] = set()
         errors: dict[tuple[str, str], str] = {}

@@ -16,7 +16,6 @@ from flota.specs.constraints import placement_selects
 from flota.specs.image_ownership import image_key
 from flota.specs.services.task_images import images_on, is_pinned
 from flota.specs.volumes.copies import is_copied
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.platforms import architecture_of
 from flota.v1.types_pb2 import NodeRole, NodeState, TaskState
@@ -96,10 +95,4 @@ def _is_being_pulled(store: Store, service: Service, holder: Node) -> bool:
 
 
 def _can_keep(holders: ImageHolders, node: Node) -> bool:
-    # A node of an earlier release would give its copy to every service.
-    return (
-        node.status.state == NodeState.NODE_STATE_READY
-        and holders.has_reported(node.id)
-        and holders.serves(node.id)
-        and features.supports(node, features.SERVICE_IMAGE_COPIES)
-    )
+    return node.status.state == NodeState.NODE_STATE_READY and holders.has_reported(node.id) and holders.serves(node.id)

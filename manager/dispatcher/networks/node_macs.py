@@ -1,15 +1,13 @@
 """Keeps the MAC addresses of nodes distinct. No I/O.
 
 Four bytes of a node's overlay MAC are derived from its IP address, and two IPv6 addresses can yield the same bytes,
-such as fd00:0:0:4::1 and fd00::5. In a collision, nodes of earlier releases keep the derived bytes, because they cannot
-use others. If there is no such node, the oldest node keeps them. The other nodes get four bytes of a hash. The result
-depends only on the store, so it is the same under every leader.
+such as fd00:0:0:4::1 and fd00::5. In a collision, the oldest node keeps the derived bytes, and the others get four
+bytes of a hash. The result depends only on the store, so it is the same under every leader.
 """
 
 import hashlib
 
 from flota.specs.sort_keys import creation_order
-from flota.v1 import features
 from flota.v1.mac_addresses import four_bytes
 from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node
@@ -19,8 +17,8 @@ class NodeMacs:
     """The nodes with IPv6 addresses, grouped by their derived MAC bytes."""
 
     def __init__(self) -> None:
-        # MAC bytes → node id → (whether the node can use other bytes, its creation time, its address).
-        self._groups: dict[bytes, dict[str, tuple[bool, tuple[int, int], str]]] = {}
+        # MAC bytes → node id → (the node's creation time, its address).
+        self._groups: dict[bytes, dict[str, tuple[tuple[int, int], str]]] = {}
         self._group_of: dict[str, bytes] = {}
 
     def set_node(self, node: Node, vtep: str) -> set[str]:
@@ -35,14 +33,14 @@ class NodeMacs:
             key = self._group_of[node.id] = four_bytes(vtep)
             group = self._groups.setdefault(key, {})
             others.update(group)
-            group[node.id] = features.supports(node, features.ASSIGNED_MACS), creation_order(node.meta), vtep
+            group[node.id] = creation_order(node.meta), vtep
         return others
 
     def suffix_of(self, node_id: str) -> int:
         """See NetworkPeer.node_mac_suffix."""
         if (key := self._group_of.get(node_id)) is None:
             return 0
-        (can_change, _, vtep), (*_, first) = self._groups[key][node_id], min(self._groups[key].values())
-        if vtep == first or not can_change:
+        (_, vtep), (_, first) = self._groups[key][node_id], min(self._groups[key].values())
+        if vtep == first:
             return 0
         return int.from_bytes(hashlib.sha256(vtep.encode()).digest()[:4], "big") or 1

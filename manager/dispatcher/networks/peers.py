@@ -32,7 +32,7 @@ def is_starting(task: Task) -> bool:
 def as_sent(task: Task) -> Task:
     """Return the task as it is sent to its worker. A presumed-lost task is neither stopped nor started."""
     if is_asked(task):
-        # Request the confirmation through `set_aside`: workers since 0.2.0 confirm every task that has this field.
+        # Request the confirmation through `set_aside`: workers confirm every task that has this field.
         sent = copy.deepcopy(task)
         sent.set_aside.only_asks = True
         return sent

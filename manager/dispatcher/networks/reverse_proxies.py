@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterable
 
 from flota.specs.constraints import node_fits
 from flota.specs.routing.catalog import Catalog
-from flota.specs.routing.earlier_releases import is_misread
 from flota.specs.routing.resolving import asks_a_service, resolve
 from flota.specs.versions import (
     File,
@@ -19,8 +18,9 @@ from flota.specs.versions import (
 )
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
-from flota.v1.reverse_proxy import CERTIFICATE, LATCH, PURPOSE, SHOWN
+from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE, SHOWN
 from flota.v1.route_order import backend_port
+from flota.v1.routes_pb2 import HttpRoute
 
 Key = tuple[str, ...]
 
@@ -54,11 +54,7 @@ class ReverseProxies:
         entry.routes.extend(resolve(service, self.catalog))
         entry.routed_ports[:] = sorted({backend_port(one) for one in entry.routes if not one.maintenance} - {0})
         for route in entry.routes:
-            if is_misread(route):
-                # Workers of earlier releases would misread this route, so make them refuse all its clients. Later
-                # releases use the route's `resolution` instead.
-                route.allowed[:] = [LATCH]
-            else:
+            if _is_simple(route):
                 # The route references nothing, so nodes derive the same resolution (route_order.resolution_of).
                 route.ClearField("resolution")
         entry.trusted_proxies.extend(self.catalog.trusted_proxies)
@@ -154,3 +150,9 @@ class ReverseProxies:
         for node_id in sorted(nodes) if self.routed else ():
             for key in sorted(objects):
                 self._release(node_id, key)
+
+
+def _is_simple(route: HttpRoute) -> bool:
+    """Whether the route passes HTTP requests to its own service, without a router or another service's consent."""
+    leads_elsewhere = route.redirect or route.rewrite or route.protocol > HttpRoute.PROTOCOL_H2C
+    return not (route.HasField("router") or route.auth or leads_elsewhere)

@@ -1,6 +1,6 @@
 """Hides peer endpoints between nodes that need a tunnel but cannot set one up. No I/O.
 
-In every release, a node exchanges traffic only with nodes whose endpoints it knows.
+A node exchanges traffic only with nodes whose endpoints it knows.
 """
 
 import copy

@@ -18,7 +18,6 @@ from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.rollout.monitoring import ready_since, started_at
 from flota.specs.services.service_tasks import is_outdated, place_of
-from flota.v1 import features
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 
 Key = int | str
@@ -62,8 +61,7 @@ class World:
     def make_newest(self, task: Task, slot: Iterable[Task]) -> None:
         """Change `task`, a copy, so that it sorts after all tasks of its slot."""
         task.resumed_at.CopyFrom(timestamp(self.now))
-        if features.supports(self.cluster, features.CREATION_INDEX):
-            task.resumed_index = max(other.meta.version.index for other in (task, *slot)) + 1
+        task.resumed_index = max(other.meta.version.index for other in (task, *slot)) + 1
 
     def node(self, node_id: str) -> Node | None:
         """Return the node, or None if it was removed."""

@@ -15,7 +15,7 @@ from flota.specs.rollout.lifecycle import is_down, occupies_node, was_assigned
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
 from flota.specs.services.task_templates import slice_ends_in
-from flota.v1 import features, log_drivers
+from flota.v1 import log_drivers
 from flota.v1.ids import new_id
 from flota.v1.network_options import STABLE_ADDRESS_OPTION
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
@@ -59,7 +59,7 @@ def new_task(
         slice_ends=slice_ends_in(service, slot, node_id),
         in_quorum=bool(service.spec.quorum),
         keeps_affinities=bool(affinities_of(service.spec.task.placement.constraints)),
-        in_stack_cgroup=features.supports(cluster, features.STACK_CGROUPS),
+        in_stack_cgroup=True,
     )
     if service.image_limits:
         task.image_limits.update(service.image_limits)

@@ -15,8 +15,7 @@ from flota.rpc.errors import FlotaError
 from flota.specs.incremental import Steps, at_once
 from flota.specs.rollout.slots import is_global
 from flota.specs.rollout.status import Evaluation, apart_from_update, evaluate_in_steps, is_about
-from flota.v1 import features
-from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.volume_moves import is_moving
 
@@ -51,10 +50,10 @@ def evaluation_steps(store: Store, service: Service, now: float) -> Steps[Evalua
 
 
 class RolloutRecorder(WatchLoop):
-    """The leader loop that stores rollouts. It does nothing below feature level 6."""
+    """The leader loop that stores rollouts."""
 
     name = "rollouts"
-    kinds = ("service", "task", "node", "cluster")
+    kinds = ("service", "task", "node")
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
@@ -68,7 +67,7 @@ class RolloutRecorder(WatchLoop):
             yield
 
     def _enqueue(self, service_id: str, delay: float | None = None) -> None:
-        if not service_id or not features.supports(self._store.cluster, features.ROLLOUTS):
+        if not service_id:
             return
         if delay is None:
             delay = _GATHER + _GATHER_PER_TASK * self._store.tasks.count("service", service_id)
@@ -83,16 +82,17 @@ class RolloutRecorder(WatchLoop):
                 ids[obj.service_id] = None
             elif isinstance(obj, Service):
                 ids[obj.id] = None
-            elif isinstance(obj, Node):
-                if not isinstance(old, Node) or self._store.nodes.get(obj.id) is None or is_news_for_tasks(old, obj):
-                    ids |= {task.service_id: None for task in self._store.tasks.by("node", obj.id)}
-                    has_node_news = True
-            elif isinstance(obj, Cluster) and isinstance(old, Cluster) and old.feature_level != obj.feature_level:
-                ids |= {service.id: None for service in self._store.services}
+            elif isinstance(obj, Node) and self._is_news(obj, old):
+                ids |= {task.service_id: None for task in self._store.tasks.by("node", obj.id)}
+                has_node_news = True
         if has_node_news:
             ids |= {service.id: None for service in self._store.services if is_global(service)}
         for id in ids:
             self._enqueue(id)
+
+    def _is_news(self, node: Node, old: object) -> bool:
+        """Whether the node was added, removed, or changed in a way that matters to its tasks."""
+        return not isinstance(old, Node) or self._store.nodes.get(node.id) is None or is_news_for_tasks(old, node)
 
     def _is_due(self) -> bool:
         return self._timers.next_at is not None and self._timers.next_at <= _time()

@@ -16,7 +16,6 @@ from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.tasks import is_gone, is_shutting_down, with_desired_state, with_traffic
 from flota.manager.orchestrator.supervision.restart import link_replacement
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
-from flota.manager.store import ReadTables
 from flota.specs.rollout.lifecycle import (
     is_desired_to_run,
     is_started_and_wanted,
@@ -28,7 +27,6 @@ from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.services.task_images import images_of
-from flota.v1 import features
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
@@ -38,17 +36,11 @@ _READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_R
 _SCHEDULING_TIMEOUT = 1.0
 
 
-def supports_standby(tables: ReadTables) -> bool:
-    """Whether all managers support standby tasks. An older leader would start one alongside the old task."""
-    return all(features.supports(cluster, features.STANDBY_TASKS) for cluster in tables.clusters)
-
-
 def begin(new: Task, old: Task, live: Iterable[Task], world: World, why: str, *, start_first: bool) -> Group:
     """Create `new` in place of `old`. Shut down the slot's `live` tasks, except one that runs until the handover."""
     link_replacement(new, old)
     is_restarting = old.desired_state == _READY and not old.standby and not is_terminal(old)
-    is_useful = (old.desired_state == _RUNNING or is_restarting) and was_assigned(old)
-    is_kept = is_useful and (start_first or supports_standby(world.tables))
+    is_kept = (old.desired_state == _RUNNING or is_restarting) and was_assigned(old)
     new.on_trial = start_first and (new.moves or may_get_traffic(old))
     new.standby = is_kept and new.desired_state == _READY
     stopped = (task for task in live if task is not old or not is_kept)

@@ -13,7 +13,7 @@ from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.tasks import must_leave
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.model.update_status import is_under_way
-from flota.manager.orchestrator.supervision.replacement import awaits_images, is_prepared, supports_standby
+from flota.manager.orchestrator.supervision.replacement import awaits_images, is_prepared
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import ReadTables
@@ -33,7 +33,7 @@ def answers(service: Service) -> ImagePrefetch:
 
 def missing(service: Service, tables: ReadTables) -> set[str]:
     """Return the nodes that have not reported a prefetch result, run an outdated task and may lack the new images."""
-    if not is_under_way(service) or not supports_standby(tables):
+    if not is_under_way(service):
         return set()
     known = answers(service)
     answered = {*known.fetched, *known.failed}

@@ -1,8 +1,8 @@
 """Probes tasks with ICMP echo requests (RFC 792), on the same path that connections take.
 
-The task's kernel answers, so probes work during a daemon restart and with older releases, and need no open port between
-nodes. A stopped task has no namespace that could answer. A running task that is not ready is muted: it drops these
-probes, but no other packets.
+The task's kernel answers, so probes work during a daemon restart, and need no open port between nodes. A stopped task
+has no namespace that could answer. A running task that is not ready is muted: it drops these probes, but no other
+packets.
 """
 
 import asyncio

@@ -54,14 +54,6 @@ for family, prefix in ((socket.AF_INET, "127.9.0."), (socket.AF_INET6, "fd00::")
     socket.socket(family, socket.SOCK_DGRAM).sendto(b"", (f"{prefix}5", 9))
     print(*(kernel.lacks(balance_rules.call_record(f"{prefix}{host}")) for host in (5, 6)))
 """
-# Reduces the tables to those of release 0.5.0, and upgrades them.
-UPGRADED = """
-libnftables.load("flush chain ip flota output; delete chain ip flota prerouting; delete chain ip flota forward")
-libnftables.load("delete set ip flota called")
-assert not balance_rules.has_current_chains(libnftables.load("list table ip flota"))
-nf_tables.commit(balance_rules.base_chains(4, "127.0.0.11", 61053))
-print(listing())
-"""
 SAVED = """
 from flota.overlay.firewall import nat_hooks
 owner = nf_tables.Connection()
@@ -119,7 +111,7 @@ def _inside(program: str) -> str:
 def test_generated_tables_match_the_docstring() -> None:
     described = _inside(DESCRIBED)
     assert "reject with icmpv6 addr-unreachable" in described
-    assert _inside(MADE + UPGRADED) == 2 * described
+    assert _inside(MADE) == described
 
 
 def test_the_kernel_records_which_addresses_a_task_has_called() -> None:

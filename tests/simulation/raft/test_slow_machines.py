@@ -10,8 +10,8 @@ import pytest
 from flota.base.background import cancel
 from flota.manager.raft.core import Role
 from flota.manager.raft.interface import NoQuorum
+from flota.manager.raft.quorum_watch import QuorumWatch
 from tests.examples import soak
-from tests.simulation.raft.members import Wire
 from tests.simulation.raft.storm import OF_NO_INTEREST as DATA
 
 SEEDS = [1, 2, *soak(range(3, 20))]
@@ -122,19 +122,8 @@ def test_a_leader_steps_down_only_for_a_quorum_of_quicker_disks(play, hung, is_r
     play(story)
 
 
-def test_a_leader_with_a_hung_disk_steps_down_for_members_of_earlier_releases(play, monkeypatch):
-    monkeypatch.setattr(Wire, "timings_of", lambda *_: None)
-
-    async def story(world, leader):
-        world.write_times = {"m1": HANGS}
-        await leader.propose(DATA)
-        await world.until(lambda: world.leader() not in (None, leader), 12)
-
-    play(story)
-
-
-def test_a_leader_with_a_slow_disk_commits_through_members_of_earlier_releases(play, monkeypatch):
-    monkeypatch.setattr(Wire, "timings_of", lambda *_: None)
+def test_a_leader_with_a_slow_disk_commits_through_the_others_until_it_is_replaced(play, monkeypatch):
+    monkeypatch.setattr(QuorumWatch, "quicker_member", lambda _: None)
 
     async def story(world, leader):
         world.write_times = {"m1": (5, 5)}

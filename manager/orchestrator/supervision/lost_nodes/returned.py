@@ -19,14 +19,12 @@ from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, was_assigned
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import Mount, TaskState
 
-# If a task is not reported within _REPORT_TIMEOUT seconds of its node's return, its stored state is assumed. Workers
-# of 0.1.0 report only changes, so the shorter _CHANGES_TIMEOUT applies to them.
-_REPORT_TIMEOUT, _CHANGES_TIMEOUT = 30.0, 5.0
+# If a task is not reported within _REPORT_TIMEOUT seconds of its node's return, its stored state is assumed.
+_REPORT_TIMEOUT = 30.0
 # Seconds between checks while it is unknown whether a replacement task's node is READY or DOWN.
 _RECHECK_INTERVAL = 0.25
 # Seconds to wait for a starting replacement task after a flapping node has returned.
@@ -120,8 +118,7 @@ def _is_reported(task: Task, node: Node, world: World, decision: Decision) -> bo
     if has_new_status and task.status.state < TaskState.TASK_STATE_STARTING:
         # The task has no program whose end could be unknown. Its progress may have displaced its confirmation.
         return True
-    is_old = not features.supports(node, features.TASK_CONFIRMATIONS)
-    at = seconds(node.status.since) + (_CHANGES_TIMEOUT if is_old else _REPORT_TIMEOUT)
+    at = seconds(node.status.since) + _REPORT_TIMEOUT
     return _is_confirmed(task, node) or decision.has_passed(at, world)
 
 

@@ -25,7 +25,7 @@ from flota.manager.store.schema import StoreObject
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
-from flota.rpc.errors import FlotaError, Unavailable, error_from
+from flota.rpc.errors import FlotaError, Unavailable, error_from, error_of
 from flota.rpc.servers import node_server
 from flota.v1.dispatcher_pb2 import (
     AssignmentChange,
@@ -35,9 +35,11 @@ from flota.v1.dispatcher_pb2 import (
     EndSessionRequest,
     GetRegistryAuthRequest,
     HeartbeatRequest,
+    ReportAnswer,
     SessionMessage,
     SessionRequest,
     UpdateTaskStatusRequest,
+    WorkerReport,
 )
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub, add_DispatcherServicer_to_server
 from flota.v1.logs_pb2_grpc import add_LogBrokerServicer_to_server, add_LogsServicer_to_server
@@ -173,8 +175,8 @@ class Agent:
 
     async def heartbeat(self, description: NodeDescription | None = None) -> float:
         request = HeartbeatRequest(session_id=self.session_id, description=description)
-        answer = await self.call(self.stub.Heartbeat(request, wait_for_ready=True))
-        period: Duration = answer.period
+        answer = await self._ask(WorkerReport(heartbeat=request))
+        period: Duration = answer.heartbeat.period
         return period.ToTimedelta().total_seconds()
 
     async def registry_auth(self, task_id: str) -> str:
@@ -194,11 +196,19 @@ class Agent:
         await self.send(updates)
 
     async def send(self, updates: Iterable[UpdateTaskStatusRequest.Update]) -> None:
-        await self.call(
-            self.stub.UpdateTaskStatus(
-                UpdateTaskStatusRequest(session_id=self.session_id, updates=updates), wait_for_ready=True
-            )
-        )
+        await self._ask(WorkerReport(status=UpdateTaskStatusRequest(session_id=self.session_id, updates=updates)))
+
+    async def _ask(self, report: WorkerReport) -> ReportAnswer:
+        """Send a report on a stream of its own, and return the answer. Raises FlotaError."""
+        call = self.stub.Reports(wait_for_ready=True)
+        try:
+            await self.call(call.write(report))
+            answer = await self.call(call.read())
+        finally:
+            call.cancel()
+        if answer.code:
+            raise error_of(answer.code, answer.message)
+        return answer
 
     @staticmethod
     async def call(call: Any) -> Any:
@@ -241,7 +251,7 @@ class Agent:
 
     async def confirm(self, sequence: int, cached: Iterable[str] = ()) -> None:
         request = ConfirmAssignmentsRequest(session_id=self.session_id, sequence=sequence, cached_task_ids=cached)
-        await self.call(self.stub.ConfirmAssignments(request, wait_for_ready=True))
+        await self._ask(WorkerReport(confirmation=request))
 
     def _read(self, call: Any, take: Callable[[Any], None]) -> Stream:
         stream = Stream()

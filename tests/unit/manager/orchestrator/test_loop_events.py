@@ -129,7 +129,7 @@ def test_the_orchestrator():
 
         # A change of the cluster wakes it only if it affects when tasks count as lost.
         cluster -> cluster=never-lost      | wakes
-        cluster -> cluster=feature-level-6 | sleeps
+        cluster -> cluster=recovery-drill  | sleeps
         cluster=none -> cluster            | sleeps
     """
     check(table, wakes(Orchestrator, Random(0)))
@@ -190,7 +190,7 @@ def test_the_reaper():
         web -> db                            | sleeps
 
         # Any change of an existing cluster wakes it, because the history limit may have changed.
-        cluster -> cluster=feature-level-6 | wakes
+        cluster -> cluster=recovery-drill  | wakes
         cluster=none -> cluster            | sleeps
     """
     check(table, wakes(TaskReaper))
@@ -229,12 +229,6 @@ async def test_the_rollout_recorder():
         n1 -> n2                            | sleeps
         web=global -> web=global n2         | wakes
         web=global -> web=global n1=unknown | sleeps
-
-        # The cluster wakes it only by changing to a feature level that stores rollouts, which is 6 or higher.
-        cluster=feature-level-5 -> cluster                 | wakes
-        cluster=feature-level-4 -> cluster=feature-level-5 | sleeps
-        cluster=none -> cluster                            | sleeps
-        cluster -> cluster=never-lost                      | sleeps
     """
     check(table, wakes(RolloutRecorder))
 

@@ -145,9 +145,8 @@ def test_only_a_running_outdated_task_needs_the_image_on_its_node():
         web=updating task=old,starting n1=prefetches | nothing
         web=updating n1=prefetches                   | nothing
 
-        # Nothing is pulled for an update that has failed, or in a swarm whose feature level has no standby tasks.
+        # Nothing is pulled for an update that has failed.
         web=update-failed task=old n1=prefetches                    | nothing
-        web=updating task=old n1=prefetches cluster=feature-level-1 | nothing
 
         # A node that was removed, or whose daemon restarts, is not waited for.
         web=updating task=old n1=none                  | nothing

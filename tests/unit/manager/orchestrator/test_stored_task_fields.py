@@ -145,11 +145,10 @@ def test_a_task_records_its_start_and_its_stop():
         # A moved task that crashed early and may not restart is itself marked as a failed move.
         task=failed,ran-for-1s,moved web=no-restart | task: desired_state=SHUTDOWN failed_move
 
-        # A task that may not restart becomes its slot's newest, by time and, at a recent feature level, by store index.
+        # A task that may not restart becomes its slot's newest, by time and by store index.
         # A task that is restarted does not.
         task=failed task2=stopped,store-index-7 web=no-restart
             | task: desired_state=SHUTDOWN resumed_at=now resumed_index=8
-        task=failed task2=stopped web=no-restart cluster=feature-level-1 | task: desired_state=SHUTDOWN resumed_at=now
         task=failed task2=stopped                                        | task: desired_state=SHUTDOWN
     """
     check(table, task_changes)

@@ -54,9 +54,8 @@ def test_an_update_begins_a_slot_in_its_turn():
         web=updating,needs-db-started db task=old     | nothing
         web=rolling-back,needs-db-started db task=old | create new
 
-        # When a slot begins, its most advanced old task runs on, unless the feature level has no standby tasks.
+        # When a slot begins, its most advanced old task runs on.
         web=updating task=old task2=old,starting      | create new, task2 SHUTDOWN
-        web=updating task=old cluster=feature-level-1 | create new, task SHUTDOWN
 
         # An update also gives a new task to a slot whose old task failed and may not restart.
         web=updating,no-restart task=old,failed,told-to-stop | create new

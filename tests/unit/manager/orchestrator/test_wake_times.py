@@ -56,9 +56,8 @@ def test_an_unreachable_or_returned_node_is_waited_for():
         n1=down,replaceable-in-100s | in 100s
         n1=restarting               | never
 
-        # A node that is back has 30s to confirm a presumed-lost task. A worker of 0.1.0 cannot confirm, and gets 5s.
+        # A node that is back has 30s to confirm a presumed-lost task.
         task=presumed-lost n1=back-10s-ago           | in 20s
-        task=presumed-lost n1=back-1s-ago,runs-0.1.0 | in 4s
         task=returned n1=back-now                    | never
 
         # The choice between a returned task and its replacement is retried every 0.25s while the replacement's node is

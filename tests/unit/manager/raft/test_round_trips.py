@@ -61,11 +61,3 @@ def test_the_echo_of_a_clock_from_before_a_reboot_is_no_sample(echo_ms):
     own.record(RaftBatch(clock_ms=1, echo_ms=echo_ms), 2, 101)
     own.record(RaftBatch(clock_ms=1, echo_ms=100_901), 2, 101)
     assert own.seconds(2) == 0.1
-
-
-def test_a_member_that_returns_with_an_earlier_release_counts_as_near():
-    pair = Pair()
-    pair.exchange(1)
-    assert pair.own.is_measured(2)
-    pair.own.record(RaftBatch(), 2, pair.now)
-    assert (pair.own.is_measured(2), pair.own.longest_allowance()) == (False, 0)

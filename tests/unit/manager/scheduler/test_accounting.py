@@ -119,7 +119,7 @@ def test_a_one_off_task_is_no_replica():
     view = view_of(service("web"), service("api", spec__replicated__replicas=2), service("agent", spec__global={}))
     assert [view.demand_of(task("new", of=name)).is_single for name in ("web", "api", "agent")] == [True, False, False]
     demand = view.demand_of(task("new", kind=Task.KIND_RUN))
-    assert (demand.service_id, demand.is_single, bool(demand.feature)) == ("web/one-off", False, True)
+    assert (demand.service_id, demand.is_single) == ("web/one-off", False)
 
 
 @pytest.mark.parametrize("gpu", [NAMED, COUNTED])

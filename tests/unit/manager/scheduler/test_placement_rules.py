@@ -22,7 +22,7 @@ from tests.unit.manager.scheduler.cluster import GIB, SchedulerNodes, node
 def test_the_filters_run_in_the_documented_order() -> None:
     assert [one.name for one in FILTERS] == [
         "ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity", "volumes",
-        "release", "features", "network policy", "network devices", "tunnels", "steady", "reserved",
+        "network policy", "network devices", "tunnels", "steady", "reserved",
         "default max replicas",
     ]  # fmt: skip
 
@@ -303,48 +303,16 @@ def test_tasks_of_unencrypted_networks_prefer_the_connected_nodes_with_most_task
         assert cluster.on(name) == {name: 1}
 
 
-def test_a_task_with_volume_copies_avoids_older_workers() -> None:
-    old, new = node("old"), node("new")
-    new.description.copies_volumes = True
-    cluster = SchedulerNodes(old, new)
-    cluster.place(2, service_id="plain")
-    cluster.place(2, copies=True)
-    assert cluster.on() == {"new": 2}
-
-
 @pytest.mark.parametrize(
     "text", ['allow_from: "api"', 'endpoint { spec { ports { publish_mode: PUBLISH_MODE_HOST allow: "10.0.0.0/8" } } }']
 )
-def test_a_task_with_a_network_policy_avoids_older_workers(text: str) -> None:
+def test_a_task_with_a_network_policy_avoids_nodes_that_cannot_enforce_it(text: str) -> None:
     old, new = node("old"), node("new")
     new.description.enforces_policy = True
     cluster = SchedulerNodes(old, new)
     cluster.place(2, service_id="plain")
     cluster.place(2, policy=Demand.of(text_format.Parse(text, Task())).policy)
     assert cluster.on() == {"new": 2}
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        'env: "A={{secret \\"db\\"}}"',
-        'healthcheck { http: "80" }',
-        "healthcheck { tcp: 80 }",
-        "pre_start {}",
-        "post_start {}",
-        "pre_stop {}",
-    ],
-)
-def test_a_task_with_a_newer_container_setting_avoids_older_workers(text: str) -> None:
-    old, new = node("old"), node("new")
-    old.description.engine.version = "0.2.0"
-    cluster = SchedulerNodes(old, new)
-    cluster.place(2, service_id="plain")
-    demand = Demand.of(text_format.Parse(f"spec {{ container {{ {text} }} }}", Task()))
-    cluster.place(2, feature=demand.feature)
-    assert cluster.on() == {"new": 2}
-    said = explain(demand, [cluster.set.nodes[old.id]], cluster.set)
-    assert said == f"no suitable node (flota on 1 node is too old for {demand.feature.what})"
 
 
 def test_macvlan_tasks_go_to_nodes_that_have_the_parent_device_or_report_no_devices() -> None:

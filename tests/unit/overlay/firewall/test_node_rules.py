@@ -51,10 +51,6 @@ async def test_vxlan_is_admitted_from_current_and_recent_peers_only(testbed):
     assert elements(node, "lookalikes") == {"240.0.0.7"}
     await asyncio.sleep(25)
     assert elements(node, "peers") == {"240.0.0.7"}
-    await testbed.remove(peers[0])
-    await node.stop()
-    await node.start("web5")
-    assert "checksums" not in node.nft("list chains")
 
 
 @in_testbed

@@ -71,14 +71,6 @@ def test_nodes_with_different_addresses_have_different_macs_whatever_the_order(v
     assert macs_after([(gone, "fd00::5"), *random.sample(nodes, len(nodes)), (gone, "")]) == found
 
 
-def test_a_node_of_an_earlier_release_keeps_the_mac_that_it_derives():
-    table = NodeMacs()
-    for age, version in enumerate(("0.3.0", "0.2.0", "0.2.0")):
-        node = Node(id=f"n{age}", meta={"created_at": {"seconds": age}}, description={"engine": {"version": version}})
-        table.set_node(node, f"fd00:0:0:{4 * age}::{9 - 4 * age}")
-    assert [table.suffix_of(one) != 0 for one in ("n0", "n1", "n2")] == [True, False, False]
-
-
 @given(any_address, st.integers(0, 2**32 - 1))
 def test_macs_are_local_unicast_and_distinguish_tasks_from_nodes(address, suffix):
     task, node = (bytes.fromhex(one.replace(":", "")) for one in (mac_of(address), addresses.node_mac(address, suffix)))
@@ -142,9 +134,9 @@ def test_ports_and_sticky_slots_are_in_range(port, client, tasks):
     assert sticky.task_of(client, tuple(tasks)) in tasks
 
 
-def a_new_network(address, mtu, *, encrypted=False, version="0.3.0"):
+def a_new_network(address, mtu, *, encrypted=False):
     cluster = Cluster(feature_level=features.LEVEL, spec={"node_tunnels": NodeTunnels.NODE_TUNNELS_REQUIRED})
-    node = Node(description={"data_path_address": address, "reach": {"mtu": mtu}, "engine": {"version": version}})
+    node = Node(description={"data_path_address": address, "reach": {"mtu": mtu}})
     network = Network(spec={"ipv6_enabled": True, "driver": {"options": {"encrypted": ""} if encrypted else {}}})
     keep_ipv6(network, cluster, [node])
     return network
@@ -165,7 +157,3 @@ def test_a_new_network_has_ipv6_at_any_mtu_and_is_encrypted_only_if_ipv6_require
     assert unfragmented_mtu(network, underlay) == network_mtu(Network(spec=network.spec), underlay)
     assume(not encrypted)
     assert is_encrypted(network.spec) == (":" in address and network_mtu(Network(), underlay) < 1280)
-
-
-def test_a_new_network_is_not_adjusted_while_a_worker_runs_an_earlier_release():
-    assert a_new_network("fd00::1", 1280, version="0.2.0") == Network(spec={"ipv6_enabled": True, "driver": {}})

@@ -2,8 +2,6 @@
 
 TRAITS = r"""
 # State
-feature-level-<n>: is at feature level <n>
-    feature_level=<n>
 recovery-drill: was restored as a drill
     recovery.drill=true
 

@@ -58,8 +58,6 @@ has-<n>-gpus: has <n> GPUs
     description.resources.generic={kind:'gpu',count:<n>}
 has-<n>-bytes: has <n> bytes of memory
     description.resources.memory_bytes=<n>
-runs-0.1.0: runs flota 0.1.0
-    description.engine.version='0.1.0'
 manager: is a manager
     role=NODE_ROLE_MANAGER
 has-volume-of-slot<n>: has the volume of slot <n>
