@@ -152,7 +152,6 @@ async def agents_main(address: str, directory: Path, count: int, period: float) 
     channels = [node_channel(Identity(directory / "m2"), address) for _ in range(CONNECTIONS)]
     stubs = [DispatcherStub(channel) for channel in channels]
     agents = [Agent(f"w{number:05}", stubs[number % CONNECTIONS]) for number in range(count)]
-    for agent in agents:
     turn = asyncio.Semaphore(AT_ONCE)
 
     tasks: list[asyncio.Task[None]] = []
@@ -439,9 +438,7 @@ def command() -> None:
     logging.configure("bench")
     if arguments.at:
         with asyncio.Runner(loop_factory=DrainingLoop) as runner:
-            runner.run(
-                agents_main(arguments.at, arguments.directory, arguments.agents, arguments.heartbeat)
-            )
+            runner.run(agents_main(arguments.at, arguments.directory, arguments.agents, arguments.heartbeat))
         return
     # Use the same interpreter settings as the manager process.
     settle_enums()
