@@ -203,18 +203,16 @@ def test_published_ports_work_where_the_mtu_is_too_small_for_ipv6(cluster):
     assert cluster.conditions() == []
 
 
-def test_the_ingress_network_of_an_earlier_release_is_repaired_while_its_tasks_run(cluster):
+def test_published_ports_work_despite_a_vpns_routing_rules_and_a_wrong_forwarding_entry(cluster):
     cluster.start()
     a = cluster.a
     a.stop()
-    # 0.2.0 lets packet marks reach the node's routing rules, where a VPN's rules match them.
-    cluster.inside(a, INGRESS, "nft 'flush chain inet flota routed; delete chain inet flota routed'")
+    # A VPN's routing rules match packet marks.
     a.sh("ip rule add not fwmark 0/0xffffffff prohibit")
-    # 0.2.0 also assigns the bridge's own MAC to another node whose address maps to the same MAC.
+    # This entry assigns the bridge's own MAC to another node.
     cluster.inside(a, INGRESS, f"bridge fdb replace {node_mac(a.address)} dev vxlan0 master self static dst 192.0.2.9")
     a.start()
     assert a.call("adopt", tasks=[WEBS[0].id]) == {}
     a.apply(*cluster.assignments(), complete=True)
-    wait_until(lambda: "routed" in cluster.inside(a, INGRESS, "nft list chains"), "the rule is loaded", 40)
     for node in cluster.machines.nodes:
         assert {answer.split()[0] for answer in cluster.asked(node.address)} == {"web.1", "web.2"}

@@ -83,7 +83,7 @@ def test_the_gateway_does_not_route_between_tasks(cluster):
     assert cluster.reached() == set()
 
 
-def test_a_new_worker_isolates_the_tasks_that_an_older_release_started(cluster):
+def test_a_new_worker_restores_the_isolation_of_running_tasks(cluster):
     for node in (cluster.a, cluster.b):
         node.stop()
         cluster.nft(node, "delete table bridge flota-isolation; delete table inet flota-isolation")

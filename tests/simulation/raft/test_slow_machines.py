@@ -64,20 +64,6 @@ def test_election_timeouts_grow_without_any_measurement_and_shrink_again(play, s
     play(story, seed * 2)
 
 
-def test_a_member_with_the_fixed_timeouts_of_earlier_releases_does_not_prevent_an_election(play):
-    async def story(world, leader):
-        old = world.nodes["m3"]
-        old.timings.update = old._adapt_timeouts = lambda: None
-        never = property(lambda _: False, lambda *_: None)
-        old.raft.__class__ = type("FixedTimeouts", (type(old.raft),), {"_awaits_result": never})
-        world.slow_down_disks(1.5, 1.5)
-        await leader.propose(DATA)
-        await world.crash("m1")
-        await world.until(world.leader, 30)
-
-    play(story)
-
-
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_with_equally_slow_disks_the_leader_stays_writes_succeed_and_reads_do_not_wait(play, size):
     async def story(world, leader):

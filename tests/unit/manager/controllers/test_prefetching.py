@@ -11,7 +11,7 @@ from flota.manager.orchestrator.update import prefetch
 from flota.manager.task_status import note_download
 from flota.specs.status_phrases import DOWNLOADS_IMAGE
 from flota.v1.local_pb2 import PrefetchImagesResponse
-from flota.v1.objects_pb2 import Cluster, Service, Task
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import UpdateStatus
 from tests.unit.manager.control.cluster import ControlPlane
 from tests.unit.worker.node import virtual
@@ -59,11 +59,8 @@ async def test_a_prefetch_that_advances_is_recorded(monkeypatch, counts: list[in
     assert advanced_at == (pytest.approx(began + advanced_after, abs=2) if advanced_after else 0)
 
 
-@pytest.mark.parametrize(
-    ("message", "level", "stored"),
-    [(DOWNLOADS_IMAGE + "1B of 2B", 11, 7), (DOWNLOADS_IMAGE + "1B of 2B", 10, 0), ("preparing", 11, 0)],
-)
-def test_a_tasks_download_is_recorded_from_level_11(message: str, level: int, stored: int) -> None:
+@pytest.mark.parametrize(("message", "stored"), [(DOWNLOADS_IMAGE + "1B of 2B", 7), ("preparing", 0)])
+def test_a_tasks_download_is_recorded(message: str, stored: int) -> None:
     task = Task(status={"message": message, "applied_at": {"seconds": 7}})
-    note_download(task, [Cluster(feature_level=level)])
+    note_download(task)
     assert task.download_advanced_at.seconds == stored

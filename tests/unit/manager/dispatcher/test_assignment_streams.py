@@ -211,7 +211,7 @@ async def test_a_new_task_waits_until_the_nodes_that_enforce_a_policy_know_it(
     await own.until(lambda: "client" in own.held.ids("task"))
 
 
-async def test_an_older_worker_gets_no_port_with_allow_until_it_is_upgraded(swarm: DispatcherSwarm) -> None:
+async def test_a_node_gets_no_port_with_allow_until_it_can_enforce_it(swarm: DispatcherSwarm) -> None:
     def published() -> list[int]:
         return [port.published_port for port in agent.held["service", "mesh", "db"].ports]
 

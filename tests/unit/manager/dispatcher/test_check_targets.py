@@ -15,7 +15,6 @@ REQUIRED, OFF = NodeTunnels.NODE_TUNNELS_REQUIRED, NodeTunnels.NODE_TUNNELS_OFF
 def node(own: str, seen: str) -> Node:
     made = Node(id=own)
     made.description.data_path_address, made.status.address = own, seen
-    made.description.renumbers_networks = True
     reach = made.description.reach
     reach.local_address, reach.leads_to_managers, reach.key.port = own, True, 51822
     return made
@@ -83,11 +82,10 @@ async def test_every_port_is_probed_or_has_a_reason_for_being_skipped() -> None:
     }
 
 
-def test_ports_are_probed_by_a_node_that_supports_it_and_can_reach_them() -> None:
-    old, other = node("10.0.0.3", "10.0.0.3"), node("10.0.0.4", "10.0.0.4")
-    old.description.renumbers_networks = False
-    group = [INSIDE, PUBLIC, old, other, HOME]
-    assert [asker_of(one, group) for one in group] == [other, other, other, INSIDE, HOME]
+def test_ports_are_probed_by_a_node_that_can_reach_them() -> None:
+    other = node("10.0.0.4", "10.0.0.4")
+    group = [INSIDE, PUBLIC, other, HOME]
+    assert [asker_of(one, group) for one in group] == [other, other, INSIDE, HOME]
 
 
 async def test_a_path_whose_task_stopped_during_the_check_is_not_a_fault() -> None:
@@ -109,9 +107,11 @@ def test_a_trial_network_sends_nothing_unencrypted_where_tunnels_are_required() 
     assert [len(as_seen_by(one, trial, group, REQUIRED).peers) for one in group] == [2, 2, 1]
 
 
-def test_no_trial_tunnel_leads_to_a_worker_of_an_earlier_release() -> None:
-    new, old = node("10.0.0.2", "10.0.0.2"), node("10.0.0.3", "10.0.0.3")
-    old.description.renumbers_networks = False
-    for one in (new, old):
-        one.description.tunnel_keys.add(port=51820)
-    assert [peer.node_id for peer in trial_networks([new, old]).peers if peer.tunnel_keys] == [new.id]
+def test_no_trial_tunnel_leads_to_a_node_without_wireguard() -> None:
+    able, unable = node("10.0.0.2", "10.0.0.2"), node("10.0.0.3", "10.0.0.3")
+    able.description.tunnel_keys.add(port=51820)
+    request = trial_networks([able, unable])
+    plain, encrypted = (
+        [peer.node_id for peer in request.peers if peer.network_id == one.id] for one in request.networks
+    )
+    assert (plain, encrypted) == ([able.id, unable.id], [able.id])

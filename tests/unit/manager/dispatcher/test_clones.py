@@ -26,7 +26,7 @@ ORIGINAL = NodeDescription(hostname="db", boot_id="a", data_path_address="10.1.0
 @pytest.mark.parametrize(
     ("boot_id", "address"),
     [("b", "10.1.0.2"), ("a", "10.1.0.2"), ("b", "10.1.0.1"), ("", "10.1.0.2")],
-    ids=["booted", "copied while it ran", "behind another router", "of an older release"],
+    ids=["booted", "copied while it ran", "behind another router", "without a boot id"],
 )
 async def test_a_clone_is_refused_once_the_originals_heartbeats_prove_it_alive(
     swarm: DispatcherSwarm, boot_id: str, address: str

@@ -74,13 +74,13 @@ def test_the_ports_of_a_service_are_those_of_its_current_replicas():
     check(table, lambda case: awaits(case.created_task().awaited_ports))
 
 
-def test_workers_of_older_releases_get_the_ports_that_all_replicas_or_else_the_last_one_had():
+def test_the_predecessors_ports_are_those_that_all_replicas_or_else_the_last_one_had():
     table = """
-        # An older worker awaits the ports that the replicas have in common, or else those of the newest replica.
+        # They are the ports that the replicas have in common, or else those of the newest replica.
         web=3-replicas task=listens-on-80 task2=slot2,listens-on-80,listens-on-9100 | awaits 80
         web=3-replicas task=listens-on-80 task2=slot2,listens-on-9100               | awaits 9100
 
-        # An older worker awaits no port if a replica runs without any.
+        # There are none if a replica runs without any.
         web=3-replicas task2=slot2,listens-on-80 | awaits no port
     """
     check(table, lambda case: awaits(case.created_task().predecessor_ports))

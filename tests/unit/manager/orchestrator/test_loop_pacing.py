@@ -96,7 +96,7 @@ def transactions(writes) -> str:
     [
         (ORCHESTRATOR, "loop._TASK_BATCH_SIZE", 1, "task=none db"),
         (ORCHESTRATOR, "loop._TASK_BATCH_SIZE", 2, "task=stopped task2=held db"),
-        (ConstraintEnforcer, "enforcer._TASK_BATCH_SIZE", 2, "web=reserves-cpu n2 task2=on-n2"),
+        (ConstraintEnforcer, "moves.enforcer._TASK_BATCH_SIZE", 2, "web=reserves-cpu n2 task2=on-n2"),
         (RolloutRecorder, "rollout.results._TASK_BATCH_SIZE", 6, "task=starting db db-task=starting"),
         (RolloutRecorder, "rollout.results.MAX_CHANGES_PER_TRANSACTION", 1, "task=starting db db-task=starting"),
     ],

@@ -270,7 +270,7 @@ def test_a_snapshot_goes_only_to_an_active_follower_and_ends_with_its_acknowledg
     assert [(message.commit, message.log_term) for message in sent(raft)] == [(3, 1), (3, 1)]
 
 
-@pytest.mark.parametrize(("commit", "log_term", "is_lost"), [(1, 1, False), (1, 0, False), (1, 2, True), (2, 0, True)])
+@pytest.mark.parametrize(("commit", "log_term", "is_lost"), [(1, 1, False), (1, 2, True), (2, 1, True)])
 def test_a_follower_rejects_a_heartbeat_that_commits_an_entry_it_lacks(commit, log_term, is_lost):
     raft = follower()
     receive(raft, 2, "APPEND", term=2, entries=[Entry(term=1, index=1)])

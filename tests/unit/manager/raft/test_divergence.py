@@ -25,7 +25,7 @@ PAIRS = {
     "lagging": (history(2, 5, SECOND), history(3, 20, SECOND, THIRD), False),
     "deposed before its first commit": (history(3, 9, SECOND, THIRD), history(4, 20, SECOND, FOURTH), False),
     "compacted by an earlier release": (history(4, 20, FOURTH), history(4, 20, SECOND, THIRD, FOURTH), False),
-    "an earlier release": (MemberHistory(), history(2, 5, SECOND), False),
+    "an empty log": (MemberHistory(), history(2, 5, SECOND), False),
     "a leader without committed entries": (history(2, 10, SECOND), history(3, 9, SECOND, THIRD), True),
     "both have committed": (history(9, 10, SECOND), history(3, 10, SECOND, THIRD), True),
     "two leaders of a term": (history(2, 1, SECOND), history(2, 1, TermStart(index=2, term=2, incarnation=7)), True),

@@ -19,7 +19,7 @@ def test_neither_a_membership_change_nor_a_snapshot_is_overtaken_during_a_write(
     entries = [Entry(term=1, index=1), Entry(term=1, index=2, type=Entry.TYPE_CONF_CHANGE), Entry(term=1, index=3)]
     receive(raft, 2, "APPEND", term=1, entries=entries)
     assert raft.applicable() == []
-    receive(raft, 2, "HEARTBEAT", term=1, commit=3)
+    receive(raft, 2, "HEARTBEAT", term=1, commit=3, log_term=1)
     assert raft.applicable() == entries[:1]
     receive(raft, 2, "SNAPSHOT", term=1, snapshot=SnapshotMeta(index=9, term=1, conf_state=raft.conf))
     assert raft.applicable() == []

@@ -132,7 +132,7 @@ def writing_leader():
     return raft
 
 
-@pytest.mark.parametrize("obstacle", ["", "quick leader", "unreachable", "behind", "slow", "earlier release"])
+@pytest.mark.parametrize("obstacle", ["", "quick leader", "unreachable", "behind", "slow"])
 def test_a_slow_leader_yields_to_the_quickest_voter_of_a_quicker_quorum(writing_leader, obstacle, monkeypatch):
     group = Group(writing_leader, monkeypatch)
     group.disk.current_write_time = 0.9 if obstacle == "quick leader" else 8
@@ -142,8 +142,6 @@ def test_a_slow_leader_yields_to_the_quickest_voter_of_a_quicker_quorum(writing_
         group.connected.remove(2)
     elif obstacle == "behind":
         writing_leader.progress[2].match = 1
-    elif obstacle == "earlier release":
-        del group.reports[2]
     successor = group.watch.quicker_member()
     assert (successor and successor.node_id) == (None if obstacle else "m3")
 
@@ -195,12 +193,10 @@ def test_a_caller_checks_again_at_its_deadline_and_fails_then(group):
         group.watch.next_check_in(began)
 
 
-@pytest.mark.parametrize(
-    ("own_time", "write_ms", "yields"), [(2, 450, True), (2, 500, False), (10, None, False), (10.1, None, True)]
-)
-def test_a_leader_yields_only_to_much_quicker_disks_unless_its_own_hangs(group, own_time, write_ms, yields):
+@pytest.mark.parametrize(("own_time", "write_ms", "yields"), [(2, 450, True), (2, 500, False)])
+def test_a_leader_yields_only_to_much_quicker_disks(group, own_time, write_ms, yields):
     group.disk.current_write_time, group.timings.report.write_ms = own_time, 9000
-    group.reports = dict.fromkeys((2, 3), write_ms and MemberTimings(write_ms=write_ms))
+    group.reports = dict.fromkeys((2, 3), MemberTimings(write_ms=write_ms))
     assert bool(group.watch.quicker_member()) == yields
 
 

@@ -114,7 +114,7 @@ async def follower_of(driver, answer, conf=None):
         (history(2), False, False),
         (history(2), True, True),
         (RaftCheckResponse(node_id="m1", history=CONFLICTING), False, False),
-        # Earlier releases report no history.
+        # A member without a log reports no history.
         (RaftCheckResponse(node_id="m2"), False, False),
         (RaftCheckResponse(node_id="m2"), True, True),
     ],

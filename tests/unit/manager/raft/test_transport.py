@@ -17,6 +17,7 @@ from flota.v1.raft_pb2 import (
     Entry,
     Member,
     MemberHistory,
+    MemberTimings,
     RaftBatch,
     RaftCheckResponse,
     RaftStreamReply,
@@ -203,24 +204,16 @@ async def test_a_slow_attempt_to_connect_goes_on_beside_short_ones(driver, later
     assert [number for number, call in enumerate(channel.calls[1:]) if call.written] == [winner]
 
 
-@pytest.mark.parametrize("is_earlier_release", [False, True])
 @driven
-async def test_a_large_batch_is_sent_in_fragments_unless_the_receiver_is_of_an_earlier_release(
-    driver, is_earlier_release
-):
+async def test_a_large_batch_is_sent_in_fragments(driver):
     [call] = (await connect(driver)).calls
-    hello = RaftBatch(messages=[message(2, "UNSPECIFIED")], clock_ms=0 if is_earlier_release else 1)
-    await deliver(driver.peers.servicer, hello)
     large = message(1, "APPEND", to=2, entries=[Entry(data=bytes(100_000))])
     driver.peers.send(large)
     await settle()
     batches = call.written[1:]
-    if is_earlier_release:
-        assert [batch.messages for batch in batches] == [[large]]
-    else:
-        # This member does not lead, so its fragments carry no heartbeats.
-        assert [len(batch.messages) for batch in batches] == [0] * 4
-        assert RaftBatch.FromString(b"".join(batch.fragment for batch in batches)).messages == [large]
+    # This member does not lead, so its fragments carry no heartbeats.
+    assert [len(batch.messages) for batch in batches] == [0] * 4
+    assert RaftBatch.FromString(b"".join(batch.fragment for batch in batches)).messages == [large]
 
 
 @pytest.mark.parametrize(("write_time", "is_delivered"), [(5, True), (7, False)])
@@ -330,18 +323,18 @@ async def test_a_stream_waits_briefly_for_the_member_to_start(driver):
 
 
 @driven
-async def test_a_members_reports_hold_until_it_connects_without_them(driver):
+async def test_a_members_reports_hold_until_it_connects_with_others(driver):
     node = await driver.lead()
     servicer, hello = driver.peers.servicer, [message(2, "UNSPECIFIED")]
     conflicting = MemberHistory(term_starts=[TermStart(index=2, term=2)])
     await deliver(servicer, RaftBatch(messages=hello, history=conflicting, timings={"lag_ms": 50}), RaftBatch())
     assert (node.members[1].diverged, servicer.heard) == (True, {})
     sender = Member(raft_id=2, node_id="m2", address="moved")
-    await deliver(servicer, RaftBatch(messages=hello, sender=sender), RaftBatch(trouble="EIO"))
+    await deliver(servicer, RaftBatch(messages=hello, sender=sender, timings={}), RaftBatch(trouble="EIO"))
     assert (node.members[1].diverged, servicer.heard, servicer.timings, servicer.problems) == (
         False,
         {2: now()},
-        {},
+        {2: MemberTimings()},
         {},
     )
     assert "moved" in node.finder.addresses

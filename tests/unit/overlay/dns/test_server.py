@@ -19,7 +19,6 @@ from flota.overlay.dns.task_servers import TaskServers
 from flota.overlay.dns.upstream import HostConfiguration, Upstream
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
-from flota.worker.saved_networks import SavedNetworks
 from tests.unit.overlay.dns.support import a_model, ask, serving
 
 
@@ -90,14 +89,8 @@ def test_saved_names_are_current_and_small_and_have_no_secrets(tmp_path, monkeyp
     assert (tmp_path / "dns-names").stat().st_size < 500
 
 
-def test_the_names_that_an_older_release_has_saved_since_take_precedence(tmp_path):
-    SavedNames(tmp_path).save(a_model(("n1", "web", "10.0.1.5/24")), [], complete=True)
-    SavedNetworks(tmp_path).save(a_model(("n1", "web", "10.0.1.6/24")).assignments())
-    assert ask(SavedNames(tmp_path).load(), "web", networks=["n1"]) == ("NOERROR", ["10.0.1.6"])
-
-
-def test_a_local_network_that_an_older_release_did_not_save_has_no_saved_names(tmp_path):
-    SavedNetworks(tmp_path).save(a_model(("n1", "web", "10.0.1.6/24")).assignments())
+def test_a_network_that_the_last_worker_did_not_save_has_no_saved_names(tmp_path):
+    SavedNames(tmp_path).save(a_model(("n1", "web", "10.0.1.6/24")), [], complete=True)
     servers = TaskServers(tmp_path, Model(), None, HostConfiguration(Path("/dev/null")))
     servers.follow([AssignmentChange(network={"id": "bridge", "local": True})], complete=False)
     assert servers.has_saved_names(Task(networks=[{"network_id": "n1"}]))

@@ -205,16 +205,13 @@ async def test_published_ports_are_translated_before_those_of_a_docker_that_star
     node = await testbed.machine()
     node.listen()
     node.ip("address add 198.51.100.1/32 dev lo")
-    earlier_release = "table inet flota { chain output { type nat hook output priority -100; }; }"
-    for loaded in (earlier_release, node_rules() + PRECEDE_DOCKER, node_rules()):
+    for loaded in (node_rules() + PRECEDE_DOCKER, node_rules()):
         node.nft(loaded)
     node.nft("add element inet flota local { tcp . 8080 . 198.51.100.1 : 198.51.100.1 . 80 }")
     docker = "type nat hook output priority -100; tcp dport 8080 redirect to :1; tcp dport 8081 redirect to :80"
     node.nft(f"table ip docker {{ chain output {{ {docker}; }}; }}")
     assert node.connect("198.51.100.1", 8080).accepted
     assert node.connect("198.51.100.1", 8081).accepted
-    # A downgrade can load its chains again.
-    node.nft(earlier_release)
 
 
 @pytest.mark.parametrize(

@@ -76,7 +76,7 @@ async def test_a_networks_namespace_is_restored_every_minute_and_by_a_new_worker
     await node.stop()
     node.nft("flush ruleset")
     segment.ip("link delete out0; link set vxlan0 nomaster; route flush table 3221225993")
-    segment.nft("delete chain inet flota routed; delete table netdev flota")
+    segment.nft("delete table netdev flota")
     await node.start("web5")
     await node.sync()
     await asyncio.sleep(1)

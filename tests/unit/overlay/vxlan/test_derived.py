@@ -50,7 +50,7 @@ def test_marks_are_stable_and_give_valid_next_hops_and_zones(before, after, old_
     assert stay.items() <= assign(nodes, known, old_subnets).items()
 
 
-def test_a_node_has_the_mark_of_earlier_releases_if_that_is_valid():
+def test_a_node_has_the_mark_of_its_mac_if_that_is_valid():
     mac = addresses.node_mac("192.0.2.2")
     assert assign({mac}, {}, ["10.0.0.0/24"]) == {int(IPv4Address("192.0.2.2")): mac}
 
@@ -67,7 +67,7 @@ def test_nodes_with_different_addresses_have_different_macs_whatever_the_order(v
 
     found, gone = macs_after(nodes), Node(id="gone")
     assert len(set(found)) == len(set(vteps))
-    assert found[:1] == [addresses.node_mac(vtep) for vtep in vteps[:1]], "as earlier releases derive it"
+    assert found[:1] == [addresses.node_mac(vtep) for vtep in vteps[:1]], "the oldest node keeps the derived MAC"
     assert macs_after([(gone, "fd00::5"), *random.sample(nodes, len(nodes)), (gone, "")]) == found
 
 

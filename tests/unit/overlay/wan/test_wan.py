@@ -105,10 +105,10 @@ def test_a_swarm_on_one_private_network_has_no_tunnels():
     assert not any(leader.held.values())
 
 
-def test_an_older_worker_gets_no_tunnel_assignments():
-    old = node("w1", "203.0.113.9")
-    old.description.ClearField("reach")
-    leader = Leader(PUBLIC, old, CLOUD[0])
+def test_a_node_without_a_tunnel_key_gets_no_tunnel_assignments():
+    keyless = node("w1", "203.0.113.9")
+    keyless.description.reach.ClearField("key")
+    leader = Leader(PUBLIC, keyless, CLOUD[0])
     assert "w1" not in leader.held
     assert leader.held["m1"].keys() == {"m1", "c2"}
     assert not Leader(PUBLIC, CLOUD[0], policy=NodeTunnels.NODE_TUNNELS_OFF).held
