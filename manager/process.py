@@ -149,7 +149,7 @@ class Manager:
             config.credential_helpers,
             self._unreachable,
             partial(liveness_probes.answers, self._node_calls),
-            partial(pruning.kept_volumes, self.store, CalledNodes(self._node_calls, self.store)),
+            partial(pruning.kept_volumes, self.store, CalledNodes(self._node_calls)),
         )
         self._unreachable_nodes = UnreachableNodes(self._router.leader_channel, self._dispatcher.silent)
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
@@ -163,7 +163,7 @@ class Manager:
         )
         self._load_controller = LoadController(self.store, self._clock)
         self._log_broker = LogBroker(self.store)
-        self._copies = Copies(self.store, clock, CalledNodes(self._node_calls, self.store), rng)
+        self._copies = Copies(self.store, clock, CalledNodes(self._node_calls), rng)
         self._audit = Audit(self.store, clock)
         registry = WorkerRegistry(self._node_calls, config.node_id, self._dispatcher.credentials)
         self._operations = Operations(
@@ -443,9 +443,9 @@ class Manager:
             servicers=[
                 self._leases,
                 self._copies,
-                Duplicates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
-                KeptStates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
-                LaterStates(self.store, self._clock, CalledNodes(self._node_calls, self.store)),
+                Duplicates(self.store, self._clock, CalledNodes(self._node_calls)),
+                KeptStates(self.store, self._clock, CalledNodes(self._node_calls)),
+                LaterStates(self.store, self._clock, CalledNodes(self._node_calls)),
                 self._sleeping_services,
                 self._load_controller,
                 self._log_broker,

@@ -250,7 +250,7 @@ class ClusterComponents:
             disks.devices,
             self._network.listeners.closed_routed,
             _network_devices(),
-            door_faults=self._reverse_proxy.faults,
+            proxy_faults=self._reverse_proxy.faults,
             address_ranges=self._addresses.ranges,
             reach=self._reach(),
             bridge_subnets=self._bridges.held(),

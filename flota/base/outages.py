@@ -1,7 +1,6 @@
 """Adds up the short outages of a service or route over a sliding window, so that many of them raise an alarm. Pure.
 
-To survive a leader change, a service's outages are stored as a Problem without a code. Earlier releases discard such
-records.
+To survive a leader change, a service's outages are stored as a Problem without a code.
 """
 
 import itertools

@@ -1,7 +1,7 @@
 """The journal of a take-over, in STATE/take-overs/STACK.json. The command writes it, and the worker checks it.
 
 It is a file of the machine, not an object of the swarm: Docker's containers must be restorable without a manager.
-Release 0.8.0 refuses phases that it does not know, so further progress is recorded in fields.
+A release refuses phases that it does not know, so further progress is recorded in fields.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
 
     def __init__(self, operations: Operations, backups: BackupCalls, nodes: NodeCalls) -> None:
         self._operations, self._store, self._backups, self._nodes = operations, operations.store, backups, nodes
-        self._copies = CalledNodes(nodes, self._store)
+        self._copies = CalledNodes(nodes)
 
     async def PlanRecovery(self, request: PlanRecoveryRequest, context: Any) -> Recovery:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""

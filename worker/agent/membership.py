@@ -37,7 +37,6 @@ from flota.rpc.errors import (
     PermissionDenied,
     ResourceExhausted,
     Unavailable,
-    Unsupported,
 )
 from flota.v1.checks_pb2 import CheckNodeResponse
 from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest, GetVolumeUsersResponse, SessionMessage
@@ -229,8 +228,6 @@ class Membership:
             session = self._now()
             self._announcing = True
             await session.announce_restart()
-        except Unsupported:
-            _log.info("the leader is of an older release: this node has three heartbeats to be back")
         except FlotaError:
             self._announcing = False
             await asyncio.sleep(_ANNOUNCE_PAUSE)
@@ -265,7 +262,7 @@ class Membership:
         return True
 
     async def raise_image_checkpoint(self, at_least: int) -> int | None:
-        """Raise and return `Node.image_checkpoint`; None if no manager of 0.6.0 or later responds."""
+        """Raise and return `Node.image_checkpoint`; None if no manager responds."""
         try:
             return await self._now().raise_image_checkpoint(at_least)
         except FlotaError as error:

@@ -1,16 +1,15 @@
-"""A worker's reports to its manager: sent on one stream, or as unary calls to managers of older releases.
+"""A worker's reports to its manager, which share one stream. Each report gets a response.
 
-Either way, each report gets a response and the errors are the same. The stream also works with a busy manager, which
-can handle thousands of stream messages a second but only about ten calls.
+A busy manager can handle thousands of stream messages a second, but only about ten calls.
 """
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc.aio
 
-from flota.rpc.calls import messages, reply
-from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable, Unsupported, error_of
+from flota.rpc.calls import messages
+from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable, error_of
 from flota.v1.dispatcher_pb2 import (
     ConfirmAssignmentsRequest,
     HeartbeatRequest,
@@ -20,14 +19,11 @@ from flota.v1.dispatcher_pb2 import (
     WorkerReport,
 )
 
-if TYPE_CHECKING:
-    from flota.v1.dispatcher_pb2_grpc import DispatcherAsyncStub
-
 SESSION_ENDED = "the manager ended the session"
 
 
 class ReportStream:
-    """Matches responses to reports on one stream. Keep `run` running, and call `ask` at any time."""
+    """Sends the reports of one session, and matches the responses to them. Keep `run` running."""
 
     def __init__(self, call: Any) -> None:
         """`call` is the result of the stub's `Reports` method."""
@@ -40,7 +36,7 @@ class ReportStream:
         self._ended: FlotaError | None = None
 
     async def run(self) -> None:
-        """Run until a FlotaError is raised. All pending `ask` calls raise the same error."""
+        """Run until a FlotaError is raised. All pending reports raise the same error."""
         try:
             async for answer in messages(self._call, SESSION_ENDED):
                 asked = self._asked.get(answer.number)
@@ -55,6 +51,18 @@ class ReportStream:
             for asked in self._asked.values():
                 if not asked.done():
                     asked.set_exception(self._ended)
+
+    async def heartbeat(self, request: HeartbeatRequest, limit: float) -> HeartbeatResponse:
+        """Send a heartbeat. Raises FlotaError, like the other report methods."""
+        return (await self.ask(WorkerReport(heartbeat=request), limit)).heartbeat
+
+    async def update(self, request: UpdateTaskStatusRequest, limit: float) -> None:
+        """Send task statuses, and wait until the managers have stored them."""
+        await self.ask(WorkerReport(status=request), limit)
+
+    async def confirm(self, request: ConfirmAssignmentsRequest, limit: float) -> None:
+        """Confirm that the assignments have been applied."""
+        await self.ask(WorkerReport(confirmation=request), limit)
 
     async def ask(self, report: WorkerReport, limit: float) -> ReportAnswer:
         """Send a report and wait up to `limit` seconds for the response. Raises FlotaError."""
@@ -86,45 +94,3 @@ class ReportStream:
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 # The stream has ended: `run` gets the error.
                 return
-
-
-class Reports:
-    """Sends the reports of one session. Keep `run` running."""
-
-    def __init__(self, stub: "DispatcherAsyncStub", *, takes_stream: bool) -> None:
-        """`takes_stream`: whether the session's first message announced support for the report stream."""
-        self._stub = stub
-        self._stream = ReportStream(stub.Reports()) if takes_stream else None
-
-    async def run(self) -> None:
-        """Raises the FlotaError that ends the session; returns when there is no stream."""
-        if self._stream is not None:
-            try:
-                await self._stream.run()
-            except Unsupported:
-                # A manager of an older release is forwarding this node's calls to the leader.
-                self._stream = None
-
-    async def heartbeat(self, request: HeartbeatRequest, limit: float) -> HeartbeatResponse:
-        """Send a heartbeat. Raises FlotaError, like the other report methods."""
-        answer = await self._ask(WorkerReport(heartbeat=request), limit)
-        return answer.heartbeat if answer else await reply(self._stub.Heartbeat(request, timeout=limit))
-
-    async def update(self, request: UpdateTaskStatusRequest, limit: float) -> None:
-        """Send task statuses, and wait until the managers have stored them."""
-        if not await self._ask(WorkerReport(status=request), limit):
-            await reply(self._stub.UpdateTaskStatus(request, timeout=limit))
-
-    async def confirm(self, request: ConfirmAssignmentsRequest, limit: float) -> None:
-        """Confirm that the assignments have been applied."""
-        if not await self._ask(WorkerReport(confirmation=request), limit):
-            await reply(self._stub.ConfirmAssignments(request, timeout=limit))
-
-    async def _ask(self, report: WorkerReport, limit: float) -> ReportAnswer | None:
-        """Send a report on the stream. Returns None if the caller must fall back to a unary call."""
-        if self._stream is None:
-            return None
-        try:
-            return await self._stream.ask(report, limit)
-        except Unsupported:
-            return None

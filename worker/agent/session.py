@@ -62,7 +62,7 @@ from flota.worker.agent.contact import Contact
 from flota.worker.agent.description import Description
 from flota.worker.agent.distance import Distance
 from flota.worker.agent.reporter import Reporter, Update
-from flota.worker.agent.reports import SESSION_ENDED, Reports
+from flota.worker.agent.reports import SESSION_ENDED, ReportStream
 
 _log = structlog.get_logger("agent")
 
@@ -161,7 +161,7 @@ class Session:
             raise DeadlineExceeded(f"no response from this manager within {limit:.0f} s") from None
         self._contact.answered()
         self.id = first.session_id
-        self._reports = Reports(self._stub, takes_stream=first.takes_reports)
+        self._reports = ReportStream(self._stub.Reports())
         self._listener.on_message(first)
 
     async def serve(self) -> None:

@@ -112,7 +112,6 @@ class Cgroups:
             group.mkdir(exist_ok=True)
             _enable_controllers(group)
             _set_weight(group, _TOP_WEIGHT)
-        self._move_earlier_monitors()
         for stack in list(self._stacks.values()):
             # Make `apply_shares` rewrite the weights. The BFQ I/O scheduler's weight files appear only once its module
             # is loaded.
@@ -170,15 +169,6 @@ class Cgroups:
         if self._unified:
             return sorted(_NEEDED.difference(_text(self._memory / "cgroup.subtree_control").split()))
         return sorted(name for name in _NEEDED if not any(_controls(one, [name]) for one in self._hierarchies))
-
-    def _move_earlier_monitors(self) -> None:
-        """Move monitors out of the parent group, where releases before 0.3.0 kept them."""
-        earlier = self._memory / _MONITORS
-        for pid in _text(earlier / "cgroup.procs").split():
-            with suppress(ProcessLookupError):
-                _write(self._unlimited_monitors / "cgroup.procs", pid)
-        with suppress(OSError):
-            earlier.rmdir()
 
     def place_watchdog(self, pid: int) -> None:
         """Move a watchdog out of the daemon's groups, so that it survives when those are killed."""

@@ -136,7 +136,7 @@ def described(volume: Volume) -> types.Volume:
     shown = types.Volume(name=volume.name, driver="local", options=volume.options, labels=volume.labels)
     shown.is_copy = bool(volume.copy_of)
     if isinstance(volume, BrokenVolume):
-        shown.trouble = volume.trouble
+        shown.trouble = volume.error
     else:
         shown.created_at.FromJsonString(volume.created)
     return shown

@@ -67,7 +67,7 @@ class Copies:
     def obstacle(self, volume: Volume, as_copy: bool = False) -> str:
         """Return why a volume can be neither moved nor replaced; empty if it can."""
         if isinstance(volume, BrokenVolume):
-            return volume.trouble
+            return volume.error
         if as_copy and not volume.copy_of:
             return f"volume {volume.name} is no copy, and has the name that the copy needs"
         if volume.options:

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from flota.rpc.errors import FlotaError, Unsupported
+from flota.rpc.errors import FlotaError
 from flota.specs.volumes.kept_names import original_of
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker.volumes.record import Volume
@@ -27,10 +27,8 @@ async def to_keep(unused: Sequence[Volume], ask: AskManagers) -> dict[str, str]:
     try:
         if compared:
             kept |= await ask([volume.name for volume in compared])
-    except FlotaError as error:
-        # A leader before 0.7.0 never answers, and must not keep every volume that was once moved.
-        only_copies = isinstance(error, Unsupported)
+    except FlotaError:
         for volume in compared:
-            if volume.serial and (volume.copy_of or not only_copies):
+            if volume.serial:
                 kept[volume.name] = "the managers could not compare it with the other nodes' states"
     return kept

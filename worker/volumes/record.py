@@ -23,4 +23,4 @@ class Volume:
 class BrokenVolume(Volume):
     """A volume whose volume.json cannot be read. It must not be used, because the location of its data is unknown."""
 
-    trouble: str = ""
+    error: str = ""

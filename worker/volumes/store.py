@@ -486,7 +486,7 @@ class Volumes:
         wanted = _options(name, driver or Driver())
         known = await asyncio.to_thread(self.get, name)
         if isinstance(known, BrokenVolume):
-            raise BadContainer(f"volume {name} is here, but cannot be used: {known.trouble}")
+            raise BadContainer(f"volume {name} is here, but cannot be used: {known.error}")
         if known is not None and known.copy_of:
             raise BadContainer(f"volume {name} is a copy, which flota overwrites: it cannot be mounted")
         if known is not None:
@@ -545,7 +545,7 @@ class Volumes:
             # The directory's name wins, because a renamed volume gets its new record only afterwards.
             return to_dataclass(Volume, {**document, "name": name}, path) if document is not None else None
         except Unreadable as error:
-            return BrokenVolume(name, "", trouble=str(error))
+            return BrokenVolume(name, "", error=str(error))
 
     def lock(self, name: str) -> asyncio.Lock:
         """Return the lock that is held while a volume is created, changed, or handed to a container."""

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 
-from flota.rpc.errors import FlotaError, Unsupported
+from flota.rpc.errors import FlotaError
 from flota.v1.dispatcher_pb2 import GetVolumeUsersResponse
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
@@ -41,9 +41,6 @@ async def service_users(
             {name: list(users.services) for name, users in answered.items()},
             replaced={name for name, users in answered.items() if users.is_replaced},
         )
-    except Unsupported:
-        # A leader of an older release does not support this call, so a retry would not help.
-        doubt = ""
     except (FlotaError, TimeoutError) as error:
         doubt = str(error) or "no manager answers"
     services: dict[str, set[str]] = {}

@@ -137,7 +137,7 @@ class WriteErrors:
         if failure is not None and failure != known:
             raise FailedPrecondition(
                 f"the disk of volume {volume.name} has failed a write, so its copies are left as they are; "
-                "the next attempt first keeps their state, if the leader runs flota 0.9.0 or later"
+                "the next attempt first keeps their state"
             )
 
     def settle(self, volume: Volume) -> None:

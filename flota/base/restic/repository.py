@@ -41,7 +41,6 @@ WRONG_PASSWORD = "wrong password"
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
 # All tags are one argument of restic, which Linux limits to 128 KiB.
 _MAX_TAG = 48 << 10
-# Leaders before 0.6.0 recognize a failed check by this phrase.
 CHECK_FAILED = "the check of its repository failed"
 
 

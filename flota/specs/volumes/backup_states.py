@@ -17,7 +17,7 @@ def of_backup(backup: BackupSnapshot) -> State:
 
 
 def set_history(backup: BackupSnapshot, history: VolumeHistory) -> None:
-    """Set a new backup's history, also in the fields that 0.6.0 reads."""
+    """Set a new backup's history, and its last branch."""
     backup.history.CopyFrom(history)
     backup.branch_id = head(history).id
     backup.branch_count = head(history).count

@@ -122,7 +122,7 @@ def compare_directories(use: MeasureVolumesResponse.Use, other: MeasureVolumesRe
 def lacks(home: MeasureVolumesResponse.Use, other: MeasureVolumesResponse.Use) -> bool:
     """Whether `other` is the same volume as `home`, and may have writes that `home` does not have.
 
-    False if either node is of a release before 0.6.0, or could not read the state.
+    False if either node could not read the state.
     """
     if not (home.HasField("history") and other.HasField("history")) or home.created != other.created:
         return False

@@ -380,7 +380,7 @@ def _take_home(tx: Transaction, name: str, node: Node) -> None:
         ) from None
     stored = tx.volume_homes.by("name", name)
     reported = (tx.nodes.get(node.id) or node).description.volumes
-    if not stored and homes.is_stored(tx) and not any(one.name == name and one.options for one in reported):
+    if not stored and not any(one.name == name and one.options for one in reported):
         # Create a home, without which the volume could not move to a node that may run its service. A volume with
         # driver options never moves.
         tx.create(home_writes.first_home(name, node, tx))

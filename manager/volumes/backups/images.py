@@ -19,7 +19,6 @@ from flota.manager.store import Store
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.node_names import node_name
 from flota.specs.services.image_names import local_references
-from flota.v1 import features
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, SaveVolumeRequest
 from flota.v1.local_pb2 import SaveImageMessage, SaveImageRequest
 from flota.v1.specs_pb2 import BackupPlan
@@ -42,8 +41,6 @@ class ImageBackups:
 
     async def save(self, request: SaveVolumeRequest, made: BackUpResponse) -> None:
         """Upload the images that the target lacks, and list all of them in the backup's snapshot."""
-        if not features.supports(self._store.cluster, features.RECOVERY):
-            return
         specs = (
             spec
             for one in self._store.services

@@ -29,7 +29,6 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.specs.node_names import node_name
 from flota.specs.recovery import is_isolated
 from flota.specs.rollout.lifecycle import runs_or_will_run
-from flota.v1 import features
 from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeRestore
@@ -47,9 +46,6 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
     """Returns when the tasks may start on the restored data. Raises FlotaError, StoreError."""
     store, volume = jobs.store, request.location.volume
     node = _node_of(volume, request.location.node_id, store)
-    for subject in (store.cluster, node):
-        if not features.supports(subject, features.RESTORES_IN_PLACE):
-            raise FailedPrecondition(f"a restore in place needs flota 0.3.0 on all managers and on {node_name(node)}")
     active = next((home.restore for home in store.volume_homes.by("name", volume) if home.restore.active), None)
     async with Finder(jobs).holding(node, target, volume, request.snapshot_id, request.whole_set) as found:
         if not request.whole_set and (others := ", ".join(found[volume].other_volumes)):
@@ -96,10 +92,6 @@ async def undo(jobs: BackupJobs, kept: str) -> RestoreVolumeResponse:
         raise InvalidArgument.of("volume", kept, f"the name VOLUME{_KEPT}TIME that the restore has printed is needed")
     if (node := next(iter(store.nodes.by("volume", kept)), None)) is None:
         raise NotFound.of("volume", kept, f"no such volume: {kept}")
-    if not features.supports(store.cluster, features.UNDONE_RESTORES):
-        raise FailedPrecondition(features.refusal(store.cluster, features.UNDONE_RESTORES))
-    if not features.supports(node, features.UNDONE_RESTORES):
-        raise FailedPrecondition(features.node_refusal(node, features.UNDONE_RESTORES))
     if lineages.reported(node, volume) is None:
         raise FailedPrecondition(f"volume {volume} is not on {node_name(node)}, which has {kept}: first move it there")
     names = {one.name for one in node.description.volumes if one.name.endswith(_KEPT + suffix)}
@@ -278,7 +270,7 @@ def _finish(tx: Transaction, restore: VolumeRestore, error: str, now: float) -> 
 
 def _request_backups(tx: Transaction, home: VolumeHome) -> None:
     """Request a new backup at each of the volume's targets, because the newest ones hold pre-restore data."""
-    if any(is_isolated(one) or not features.supports(one, features.BACKUPS_AFTER_CHANGES) for one in tx.clusters):
+    if any(map(is_isolated, tx.clusters)):
         return
     for stored in list(tx.backup_statuses):
         is_used = stored.HasField("last") or stored.service

@@ -30,7 +30,6 @@ from flota.manager.volumes.placement.users import services_naming
 from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.volumes.history import head
-from flota.v1 import features
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupUsers, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.objects_pb2 import VolumeMove
@@ -81,8 +80,7 @@ class BackupJobs:
     async def state_digest(self) -> str:
         """The digest of the swarm's state; empty if its changes are not backed up."""
         is_planned = any(target.swarm.schedule for target in self.store.backup_targets)
-        is_supported = features.supports(self.store.cluster, features.BACKUPS_AFTER_CHANGES)
-        return await self._digest.current() if is_planned and is_supported else ""
+        return await self._digest.current() if is_planned else ""
 
     def is_running(self, id: str) -> bool:
         """Whether a job of this series runs, or waits for its repository."""
@@ -127,11 +125,9 @@ class BackupJobs:
                 requests = [self._request(one, cause, new_repository) for one in members]
                 # Read these first: the backup may lack a change that is made while it runs.
                 changes = [await self._latest_change(one) for one in members]
-                if not series.volume and lineages.compares_histories(self.store):
+                if not series.volume:
                     await self.note(series, partial(self._branches.advance, self.store))
                 made = await self._save(node_id, requests, swarm_history.history_of(self._status(series), self.store))
-                if missing := [one.volume for one in members[1:] if one.volume not in made.others]:
-                    raise FailedPrecondition(f"the node cannot back up {missing[0]} under the same freeze: upgrade it")
                 for one, request, change in zip(members, requests, changes, strict=True):
                     own = made if one is members[0] else made.others[one.volume]
                     await self._note_backup(one, request, own, cause, change)
@@ -260,13 +256,11 @@ class BackupJobs:
     def _cannot_protect(self, status: BackupStatus, node_id: str) -> bool:
         """Whether restore tests are failing, and retention cannot protect the last backup that passed.
 
-        The backup is unprotected if the last successful test ran under an earlier flota release, or if the node that
-        applies the retention runs one.
+        An earlier release may not have recorded which backup passed. Nothing is deleted for an unknown node either.
         """
         if not (status.restore_test.error and status.restore_test.HasField("passed_at")):
             return False
-        node = self.store.nodes.get(node_id)
-        return not (verification.protected(status) and features.supports(node, features.PROTECTED_BACKUPS))
+        return not verification.protected(status) or self.store.nodes.get(node_id) is None
 
     def _lost_hosts(self, status: BackupStatus) -> list[str]:
         """Return the hostnames of the nodes that are down, and of the last backup's node if it was removed."""

@@ -22,7 +22,6 @@ from flota.manager.operations.operation import check_version
 from flota.manager.store import Transaction
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.v1 import features
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget, ChangeKeysRequest, ChangeKeysResponse
 from flota.v1.types_pb2 import NodeState
 
@@ -144,9 +143,6 @@ class _PasswordChange:
     async def _on_node(self, node_id: str, request: ChangeKeysRequest) -> ChangeKeysResponse:
         if node_id == self._jobs.own_node_id:
             return await change_keys(request)
-        node = self._store.nodes.get(node_id)
-        if node is not None and not features.supports(node, features.BACKUP_KEYS):
-            raise FailedPrecondition(features.node_refusal(node, features.BACKUP_KEYS))
         return await self._jobs.nodes.ask(node_id, f"{NODE_SERVICE}ChangeKeys", request, ChangeKeysResponse)
 
     async def _set_retired(self, secret_ids: Sequence[str]) -> None:

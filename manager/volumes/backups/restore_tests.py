@@ -29,7 +29,6 @@ from flota.specs.services.task_images import for_node
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.writers import lasting_volumes
-from flota.v1 import features
 from flota.v1.backups_pb2 import (
     BackupSnapshot,
     BackupStatus,
@@ -72,7 +71,6 @@ class RestoreTests:
         self, series: Series, node_id: str = "", command: str = "", scheduled: bool = False
     ) -> VerifyResponse:
         """Test the series' newest backup together with the rest of its set, on the given node or on any node."""
-        self._check_feature()
         with ExitStack() as protection:
             return await self._of_backup(series, node_id, command, scheduled, protection)
 
@@ -133,7 +131,6 @@ class RestoreTests:
 
     async def of_copy(self, group: plan.Group, node_id: str, command: str) -> VerifyResponse:
         """Test the group's copies on the given node, or the newest ones."""
-        self._check_feature()
         names = [home.name for home in group.homes]
         copies = [one for one in plan.common_copies(group.homes) if node_id in ("", one.node_id)]
         nodes = list(filter(None, (self._store.nodes.get(one.node_id) for one in copies)))
@@ -157,10 +154,6 @@ class RestoreTests:
         await self._store.update(write)
         _raise_failure(outcome, f"the copy of volume {names[0]}")
         return VerifyResponse(test=outcome, service=group.service.spec.annotations.name, volumes=names)
-
-    def _check_feature(self) -> None:
-        if not features.supports(self._store.cluster, features.RESTORE_TESTS):
-            raise FailedPrecondition(features.refusal(self._store.cluster, features.RESTORE_TESTS))
 
     def _nodes(self, node_id: str) -> list[Node]:
         """The given node, or else all nodes, ordered by ascending number of tasks."""
@@ -187,8 +180,6 @@ class RestoreTests:
             if (refusal := first_refusal(demand, info, snapshot.nodes)) is not None:
                 reason = refusal.reason(demand, info, snapshot.nodes)
                 refusals.append(f"{name}: {'it does not fulfil ' if refusal.name == 'constraints' else ''}{reason}")
-            elif not features.supports(node, features.RESTORE_TESTS):
-                refusals.append(f"{name}: its flota is too old")
             else:
                 try:
                     last = await attempt(node)

@@ -13,7 +13,6 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.backup_rules import are_one_set, mount_of
 from flota.specs.volumes.writers import is_only_writer
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.task_states import REPLICAS, is_maintenance, is_replica
@@ -160,12 +159,7 @@ def same_set(series: Series, tables: ReadTables) -> list[Series]:
     """
     if series.model is not None and not series.plan.live:
         return [_redirected(other, series.plan.to) for other in same_set(series.model, tables)]
-    node = tables.nodes.get(series.node_id)
-    if (
-        series.service is None
-        or len(series.service.spec.backups) < 2
-        or not features.supports(node, features.BACKUP_SETS)
-    ):
+    if series.service is None or len(series.service.spec.backups) < 2 or tables.nodes.get(series.node_id) is None:
         return []
     found = [
         other

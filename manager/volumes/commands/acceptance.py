@@ -11,8 +11,6 @@ from flota.manager.volumes.placement.users import is_written_alone, services_nam
 from flota.manager.volumes.states import failed_writes, lineages
 from flota.manager.volumes.states.reports import wait_for_report
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
-from flota.specs.node_names import node_name
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import Volume
 
@@ -34,8 +32,6 @@ def makes_home(name: str, node_id: str, tables: ReadTables) -> bool:
 
     False if another node is the home, or if the volume has no single writer.
     """
-    if not lineages.is_stored(tables):
-        return False
     if stored := tables.volume_homes.by("name", name):
         return any(home.node_id == node_id for home in stored) or _intact_home(name, tables) is None
     if not (users := services_naming({name}, tables.services, tables.nodes.get(node_id)).get(name)):
@@ -46,18 +42,12 @@ def makes_home(name: str, node_id: str, tables: ReadTables) -> bool:
 def is_needed(name: str, node_id: str, tables: ReadTables) -> bool:
     """Whether the managers know of a reason to give the node's volume a new identity.
 
-    Raises NotFound, FailedPrecondition (another node may still have the data, or a release is too old).
+    Raises NotFound, FailedPrecondition (another node may still have the data).
     """
     node = _node(node_id, tables)
-    if not features.supports(node, features.VOLUME_LINEAGE):
-        raise FailedPrecondition(f"--accept needs a later release on {node_name(node)}: upgrade flota there")
     volume = lineages.reported(node, name)
     if volume is not None and (volume.storage_fault or volume.last_refusal):
         return True
-    if not lineages.is_stored(tables):
-        raise FailedPrecondition(
-            features.refusal(next(iter(tables.clusters), None), features.VOLUME_LINEAGE, "--accept")
-        )
     if own := next((home for home in tables.volume_homes.by("name", name) if home.node_id == node_id), None):
         return bool(own.later_states) or not lineages.has_volume(own, node)
     if home := _intact_home(name, tables):

@@ -21,8 +21,7 @@ from flota.manager.volumes.placement.users import mounts_of
 from flota.manager.volumes.states import lineages
 from flota.manager.volumes.states.reports import wait_for_report
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unsupported
-from flota.v1 import features
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.ids import new_id
 from flota.v1.local_pb2 import CreateVolumeRequest
 from flota.v1.objects_pb2 import Node
@@ -60,7 +59,7 @@ class DataCalls:
         if start.directory and not is_admin(caller := current_caller()):
             raise needs_role(caller, "an import from a node's directory")
         self._check_caller(start.name)
-        node = _supporting(data_nodes.for_import(start, self._store))
+        node = data_nodes.for_import(start, self._store)
         self._label(start, node)
         start.spare_name = f"{start.name}.imported-{new_id()[:8]}" if start.replace else ""
 
@@ -79,14 +78,14 @@ class DataCalls:
     async def GetImportState(self, request: GetImportStateRequest, context: Any) -> ImportState:
         """Ask the requested node about its volume."""
         await self._store.catch_up()
-        node = _supporting(data_nodes.requested(request.node_id, self._store))
+        node = data_nodes.requested(request.node_id, self._store)
         return await self._nodes.ask(node.id, f"{_SERVICE}GetImportState", request, ImportState)
 
     async def ExportVolume(self, request: ExportRequest, context: Any) -> AsyncIterator[ExportResponse]:
         """Relay an export."""
         await self._store.catch_up()
         self._check_caller(request.name)
-        node = _supporting(data_nodes.for_export(request.name, request.node_id, self._store))
+        node = data_nodes.for_export(request.name, request.node_id, self._store)
         async with self._relay(node, "ExportVolume", only(request)) as answers:
             async for answer in answers:
                 yield ExportResponse.FromString(answer)
@@ -145,9 +144,3 @@ class DataCalls:
 
         # The data is on the node in any case, and a report that is late is no failure of the import.
         await wait_for_report(self._store, is_reported, _REPORT_TIMEOUT)
-
-
-def _supporting(node: Node) -> Node:
-    if not features.supports(node, features.VOLUME_IMPORTS):
-        raise Unsupported(features.node_refusal(node, features.VOLUME_IMPORTS))
-    return node

@@ -19,7 +19,6 @@ from flota.specs.syntax.units import format_size
 from flota.specs.volumes.kept_names import original_of
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import lacks, needs_choice
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import Volume
 from flota.v1.volume_moves import recorded_serial
@@ -115,7 +114,7 @@ async def set_aside_strays(home: VolumeHome, store: Store, nodes: CopyNodes) -> 
         if (volume := lineages.reported(node, name)) is not None
         if volume.is_copy or (volume.epoch and node.id != home.node_id)
         if not (volume.is_copy and recorded_serial(home, node.id))
-        if features.supports(node, features.RENAMED_COPIES) and lineages.has_writable_volumes(node)
+        if lineages.has_writable_volumes(node)
     }
     answers = await surveys.ask(nodes, holders.values(), [home.name])
     at_home = await surveys.ask(nodes, [home_node] if answers else [], [home.name])

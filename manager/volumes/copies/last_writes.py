@@ -118,7 +118,7 @@ async def _send(homes: Sequence[VolumeHome], target_id: str, store: Store, nodes
             use = source.volumes[home.name]
             # A transfer undoes an adoption on its target, so it must never follow a stored promotion.
             await store.catch_up()
-            request = receive_request(current(home, store), use, target_id, store)
+            request = receive_request(current(home, store), use, target_id)
             request.whole = request.held = True
             async with asyncio.timeout(STALL_LIMIT):
                 run = await transfers.enter_async_context(nodes.transfer(target_id, request))

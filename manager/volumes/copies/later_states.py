@@ -17,7 +17,6 @@ from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.node_names import node_name
 from flota.specs.volumes.states import needs_choice, newest_first, of_directory
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.volume_moves import is_unfinished, recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
@@ -30,7 +29,7 @@ class LaterStates(KeyedController[str]):
     """The keys are the ids of homes."""
 
     name = "later-states"
-    kinds = ("cluster", "node", "volume_home")
+    kinds = ("node", "volume_home")
     batch_delay = 0.5
 
     def __init__(self, store: Store, clock: Clock, nodes: CopyNodes) -> None:
@@ -51,18 +50,18 @@ class LaterStates(KeyedController[str]):
                 volumes = (*node.description.volumes, *before.description.volumes)
                 names = sorted({volume.name.removesuffix(".copy") for volume in volumes})
                 return [home.id for name in names for home in self._store.volume_homes.by("name", name)]
-        return self._all_keys()
+        return ()
 
     async def _reconcile(self, key: str) -> float | None:
         home = self._store.volume_homes.get(key)
-        if home is None or not lineages.compares_histories(self._store):
+        if home is None:
             return None
         others = surveys.other_holders(home, self._store)
         if not is_unfinished(home.move) and not home.restore.active:
             may_fail_over = bool(home.copies) and promotion.is_lost([home], self._store)
             answers: surveys.Answers = {}
-            if may_fail_over or _can_answer(self._store.nodes.get(home.node_id)):
-                answers = await surveys.ask(self._nodes, filter(_can_answer, others), [home.name])
+            if may_fail_over or plan.is_ready(self._store.nodes.get(home.node_id)):
+                answers = await surveys.ask(self._nodes, filter(plan.is_ready, others), [home.name])
             later = await self._later_states(home, others, answers, may_fail_over)
             are_gone = may_fail_over and _are_copies_gone(home, answers)
             is_newest = False
@@ -83,7 +82,7 @@ class LaterStates(KeyedController[str]):
         ids = {node.id for node in others}
         known = [state for state in home.later_states if state.node_id in ids]
         node = self._store.nodes.get(home.node_id)
-        at_home = await surveys.ask(self._nodes, [node] if answers and _can_answer(node) else [], [home.name])
+        at_home = await surveys.ask(self._nodes, [node] if answers and plan.is_ready(node) else [], [home.name])
         if at_home and (own := at_home[home.node_id].volumes.get(home.name)) is not None:
             later = _records(home, others, answers, lambda _, use: needs_choice(own, use, lineages.chosen_epoch(home)))
             return [*later, *(state for state in known if state.node_id not in answers)]
@@ -131,10 +130,6 @@ def _are_copies_gone(home: VolumeHome, answers: surveys.Answers) -> bool:
 def _compared(home: VolumeHome) -> tuple[object, ...]:
     """Return the fields whose change calls for a new comparison."""
     return home.epoch, home.move, home.lineage.created_at, bool(home.later_states)
-
-
-def _can_answer(node: Node | None) -> bool:
-    return plan.is_ready(node) and features.supports(node, features.VOLUME_HISTORIES)
 
 
 def _record(tx: Transaction, home: VolumeHome, later: list[VolumeCopy], is_newest: bool, are_gone: bool) -> None:

@@ -8,7 +8,6 @@ from typing import Protocol
 from flota.base.background import cancel
 from flota.base.deadlines import MAX_DELAY
 from flota.manager.nodecalls import NodeCalls
-from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.free_space import transfer_shortage
 from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.handover.transfers import Pass, error_of, next_answer, only, transfer
@@ -105,8 +104,7 @@ def round_request(homes: Sequence[VolumeHome], serial: int, pause: float) -> Rou
 class CalledNodes:
     """CopyNodes through NodeCalls."""
 
-    def __init__(self, calls: NodeCalls, tables: ReadTables) -> None:
-        self._tables = tables
+    def __init__(self, calls: NodeCalls) -> None:
         self._calls = calls
 
     async def link(self, homes: Sequence[VolumeHome], node_ids: Sequence[str], stack: AsyncExitStack) -> Link:
@@ -155,7 +153,7 @@ class CalledNodes:
     async def _receive(
         self, home: VolumeHome, use: MeasureVolumesResponse.Use, node_id: str, held: bool, stack: AsyncExitStack
     ) -> ReceiveVolumeMessage:
-        request = receive_request(home, use, node_id, self._tables)
+        request = receive_request(home, use, node_id)
         request.whole, request.held = True, held
         answers = self._calls.call(node_id, f"{_TRANSFERS}ReceiveVolume", only(request))
         await stack.enter_async_context(aclosing(answers))

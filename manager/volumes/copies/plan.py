@@ -147,7 +147,7 @@ def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collecti
         return node.id in has_copy or is_retiring(node, group) or reports(node, f"{group.homes[0].name}.copy")
 
     def is_candidate(node: Node) -> bool:
-        if node.id == group.node_id or node.id in overwritten or not node.description.copies_volumes:
+        if node.id == group.node_id or node.id in overwritten:
             return False
         if not is_ready(node):
             is_gone = node.status.state == NodeState.NODE_STATE_DOWN and now > seconds(node.status.since) + _DOWN_GRACE

@@ -17,7 +17,6 @@ from flota.rpc.errors import FailedPrecondition
 from flota.specs.node_names import node_name
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import Order, compare, compare_directories, of_sync_cycle
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import OnLoss
 from flota.v1.volume_moves import MOVE_SERIALS, is_unfinished
@@ -53,7 +52,7 @@ def may_resume(group: plan.Group, store: Store) -> bool:
     """Whether on-loss=copy has to decide between a home that went back in time and its copies."""
     if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or not all(home.copies for home in group.homes):
         return False
-    return features.supports(store.cluster, features.RESUMED_HOMES) and went_back(group.homes, store)
+    return went_back(group.homes, store)
 
 
 async def survey(homes: Sequence[VolumeHome], tables: ReadTables, nodes: CopyNodes) -> Survey:
@@ -141,7 +140,7 @@ async def with_actual_copies(homes: Sequence[VolumeHome], tables: ReadTables, no
 async def vanished_copies(homes: Sequence[VolumeHome], holders: Iterable[Node], nodes: CopyNodes) -> dict[str, bool]:
     """Return whether each holder that answers lacks the state that is recorded for it, by node id."""
     records = {copy.node_id: copy for copy in plan.common_copies(homes)}
-    asked = [node for node in holders if node.id in records and features.supports(node, features.VOLUME_HISTORIES)]
+    asked = [node for node in holders if node.id in records]
     answers = await surveys.ask(nodes, asked, [home.name for home in homes])
     return {
         node_id: not all(_has_record(answer, home, node_id) for home in homes) for node_id, answer in answers.items()

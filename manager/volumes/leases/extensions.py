@@ -26,9 +26,8 @@ from flota.manager.store import Store
 from flota.manager.volumes.leases.rules import is_renewable
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.calls import reply
-from flota.rpc.errors import Unavailable, Unsupported
+from flota.rpc.errors import Unavailable
 from flota.rpc.fan_out import responses
-from flota.v1 import features
 from flota.v1.raft_pb2 import ConfState, Member
 from flota.v1.volume_copies_pb2 import (
     ExtendLeasesRequest,
@@ -69,8 +68,7 @@ class LeaseExtensions(LeaseExtensionsServicer):
     def extend(self, node_id: str, task_ids: Iterable[str]) -> ExtendLeasesResponse:
         """Agree to extend the leases that the node's tasks hold. Raises Unavailable."""
         membership = self.membership()
-        # A leader of an earlier release would end a task without asking the other managers.
-        if membership is None or not features.supports(self._store.cluster, features.LEASE_EXTENSIONS):
+        if membership is None:
             raise Unavailable("this manager extends no leases (yet)")
         tasks = filter(None, map(self._store.tasks.get, dict.fromkeys(task_ids)))
         held = [task.id for task in tasks if task.node_id == node_id and is_renewable(task, self._store)]
@@ -101,11 +99,7 @@ class LeaseExtensions(LeaseExtensionsServicer):
     async def _last_extension_by(self, member: Member, node_id: str) -> GetLastExtensionResponse:
         if member.raft_id == self._own_id():
             return self.last_extension(node_id)
-        try:
-            return await self._ask(member, node_id)
-        except Unsupported:
-            # Releases before 0.5.0 extend no leases.
-            return GetLastExtensionResponse(raft_id=member.raft_id, seconds_ago=float("inf"))
+        return await self._ask(member, node_id)
 
     def _own_id(self) -> int:
         if (raft := self._raft()) is None:

@@ -20,7 +20,6 @@ from flota.manager.volumes.placement import homes
 from flota.specs.constraints import constraints_hold
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.rollout.lifecycle import runs_or_will_run
-from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_maintenance, is_one_off, task_name
 from flota.v1.types_pb2 import NodeAvailability, NodeState
@@ -162,8 +161,6 @@ def _after_arrival(move: VolumeMove, group: Group, tables: ReadTables, now: floa
 
 def why_no_return(move: VolumeMove, group: Group, tables: ReadTables) -> str:
     """Why volumes that have arrived cannot go back to the source; empty if they can."""
-    if not features.supports(next(iter(tables.clusters), None), features.MOVE_BACK):
-        return "not all managers are upgraded"
     if group.node_id != move.target_id:
         return "it has another home now"
     if why := _unreachable(move.target_id, tables) or _unreachable(move.source_id, tables):

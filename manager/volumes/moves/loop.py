@@ -23,7 +23,6 @@ from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import runs_or_will_run
-from flota.v1 import features
 from flota.v1.error_reasons import Reason
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, Task, VolumeHome, VolumeMove
@@ -121,8 +120,7 @@ class Moves(KeyedController[_Key]):
 
     async def _unmet_need(self, group: Group, node: Node) -> str:
         """The first path or device that a task needs and the node lacks; empty if the node has them all."""
-        tasks = filter(targets.needs_host_paths, group.future) if features.supports(node, features.MOVE_BACK) else ()
-        for task in tasks:
+        for task in filter(targets.needs_host_paths, group.future):
             try:
                 async with asyncio.timeout(_CHECK_TIMEOUT):
                     await self._nodes.check_task(node, bind_homes.without_creation(task, self._store))

@@ -6,7 +6,6 @@ from typing import Protocol
 
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.volumes.handover.transfers import Pass, transfer
-from flota.rpc.errors import FailedPrecondition, PermissionDenied
 from flota.specs.rules.images import same_registry
 from flota.specs.services import task_images
 from flota.specs.services.task_templates import expand
@@ -67,10 +66,7 @@ class CalledTransferNodes:
 
     async def measure(self, node_id: str, names: list[str]) -> MeasureVolumesResponse:
         request = MeasureVolumesRequest(names=names)
-        try:
-            return await self._calls.ask(node_id, f"{_SERVICE}MeasureVolumes", request, MeasureVolumesResponse)
-        except PermissionDenied:
-            raise FailedPrecondition("its release cannot move volumes: upgrade flota there") from None
+        return await self._calls.ask(node_id, f"{_SERVICE}MeasureVolumes", request, MeasureVolumesResponse)
 
     async def check_task(self, node: Node, task: Task) -> CheckTaskResponse:
         request = CheckTaskRequest(mounts=task.spec.container.mounts, devices=task.spec.container.devices)

@@ -41,7 +41,7 @@ def of_stopped_slots(move: VolumeMove, group: Group, tables: ReadTables, now: fl
     """The state of each slot that ran before the move and is still wanted."""
     slots = list(move.stopped)
     if not slots and move.HasField("stopped_at"):
-        # Below feature level 5 the slots are not stored.
+        # A move that release 0.2.0 has stored lacks the slots.
         slots = [VolumeMove.Slot(service_id=task.service_id, slot=task.slot) for task in group.future if task.id]
     found = []
     for slot in slots:

@@ -218,7 +218,7 @@ class Runner:
         began, before = loop.time(), float("inf")
         self._begin_pass()
         for home in group.homes:
-            request = receive_request(home, measured.volumes[home.name], move.target_id, self._store)
+            request = receive_request(home, measured.volumes[home.name], move.target_id)
             transfer = self._nodes.transfer(move.target_id, request, move.bytes_per_second)
             passes.append(await stack.enter_async_context(transfer))
             await self._pass(passes[-1], 0)

@@ -16,7 +16,7 @@ from flota.manager.volumes.placement.users import services_naming
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.rules.cluster import SLOWEST_MOVE
-from flota.v1 import features, volume_transfers_pb2_grpc
+from flota.v1 import volume_transfers_pb2_grpc
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 from flota.v1.volume_moves import is_moving, is_unfinished
 from flota.v1.volume_transfers_pb2 import (
@@ -41,7 +41,6 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
         if 0 < request.bytes_per_second < SLOWEST_MOVE:
             raise InvalidArgument.of("bandwidth limit", request.bytes_per_second, "at least 64k is needed")
         await self._store.catch_up()
-        self._store.trial().check_feature(features.VOLUME_MOVES)
         target, home = find(self._store.nodes, "node", request.node), self._home(request)
         if is_unfinished(home.move) and home.move.target_id == target.id and not home.move.returning:
             return self._status([home])

@@ -17,7 +17,6 @@ from flota.manager.volumes.moves.decide import Action, decide, homes_in, why_no_
 from flota.manager.volumes.moves.targets import name_of
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.rollout.lifecycle import is_started_and_wanted, runs_or_will_run
-from flota.v1 import features
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
 from flota.v1.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
@@ -61,10 +60,9 @@ def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> No
     stopping = _in_phase(stored[0].move, VolumeMove.PHASE_STOPPING, now)
     if (running := list(filter(is_started_and_wanted, group.placed))) and not stopping.returning:
         stopping.stopped_at.CopyFrom(timestamp(now))
-        if features.supports(next(iter(tx.clusters), None), features.MOVE_BACK):
-            known = {(one.service_id, one.slot) for one in stopping.stopped}
-            for task in (task for task in running if (task.service_id, task.slot) not in known):
-                stopping.stopped.add(service_id=task.service_id, slot=task.slot, created_index=task.meta.created_index)
+        known = {(one.service_id, one.slot) for one in stopping.stopped}
+        for task in (task for task in running if (task.service_id, task.slot) not in known):
+            stopping.stopped.add(service_id=task.service_id, slot=task.slot, created_index=task.meta.created_index)
     _write(tx, stored, stopping)
     replace_tasks(tx, group, f"volume {', '.join(group.names)} moves to {name_of(move.target_id, tx)}", now, rng)
 

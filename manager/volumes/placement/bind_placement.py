@@ -13,7 +13,6 @@ from flota.specs.constraints import constraints_hold
 from flota.specs.node_names import node_name
 from flota.specs.volumes.missing_source import DOCKER_SOCKETS, FLOTA_SOCKET
 from flota.specs.volumes.writers import required_sources
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import NodeState
@@ -24,8 +23,6 @@ _MAX_NAMED = 5
 def sources_of(task: Task, tables: ReadTables) -> frozenset[str]:
     """The paths to look for before the task is placed: its own, and those of services that will follow its volumes."""
     if task.node_id or is_one_off(task):
-        return frozenset()
-    if not any(features.supports(cluster, features.BIND_PLACEMENT) for cluster in tables.clusters):
         return frozenset()
     specs = [task.spec, *(spec.task for spec in common_homes.linked_specs(task, tables))]
     sources = required_sources(mount for spec in specs for mount in spec.container.mounts)

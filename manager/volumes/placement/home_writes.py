@@ -15,7 +15,6 @@ from flota.manager.volumes.placement.homes import (
     home_for,
     is_irreplaceable,
     is_missing,
-    is_stored,
     kept_from_global,
     last_run,
     loss_rule,
@@ -34,7 +33,7 @@ def claim(tx: Transaction, task: Task, node: Node) -> bool:
         return False
     if maintenance.why_waits(task, tx):
         return False
-    for service, name, _, writers in list(followed_volumes(task, tx)) if is_stored(tx) else ():
+    for service, name, _, writers in list(followed_volumes(task, tx)):
         home = home_for(name, service, tx)
         if service.spec.annotations.name in writers:
             if home is not None and not _binds_elsewhere(home, service, node, tx):
@@ -120,8 +119,7 @@ def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] 
     if home.HasField("lineage") and (home.node_id != node.id or is_missing(home, tx)):
         lineages.start_anew(changed)
     place(changed, node)
-    if lineages.is_stored(tx):
-        lineages.follow(changed, node)
+    lineages.follow(changed, node)
     changed.writers.extend(writer for writer in writers if writer not in home.writers)
     if tx.volume_homes.get(home.id) is None:
         tx.create(changed)

@@ -1,7 +1,7 @@
 """Homes of local volumes. A home is the node on which a task must run to find the volume's data. Pure.
 
-The scheduler calls `bindings` before it chooses a node, and home_writes.py stores its choice. Below feature level 4
-no home is stored, and a task is bound by its service's history and by the nodes that report the volume.
+The scheduler calls `bindings` before it chooses a node, and home_writes.py stores its choice. Until a volume has a
+home, a task is bound by its service's history and by the nodes that report the volume.
 
 See docs/reference/volumes.md.
 """
@@ -29,7 +29,6 @@ from flota.specs.node_names import node_name
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, on_loss, written_alone
-from flota.v1 import features
 from flota.v1.objects_pb2 import BackupSearch, Node, Service, Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
@@ -71,8 +70,8 @@ def is_void(home: VolumeHome, tables: ReadTables) -> bool:
 def _has_data(home: VolumeHome) -> bool:
     """Whether the volume has had data, and `volume rm` cannot explain its absence.
 
-    A node that reports lineages also reports removals. An older node refuses to remove a volume that a service
-    references.
+    With a lineage, the node's report shows a removal. Without one, the use by a service counts, as a node refuses to
+    remove a volume that a service references.
     """
     return home.HasField("lineage") or home.used_in_epoch == home.epoch > 0
 
@@ -281,7 +280,7 @@ def awaited_copies(task: Task, tables: ReadTables) -> Iterator[tuple[str, Mount,
     """Yield each of the task's volumes that exists only as untracked copies, with the nodes that hold the copies."""
     for service, name, mount, writers in followed_volumes(task, tables):
         nodes = forgotten_copies.holders(name, mount, tables)
-        if nodes and is_stored(tables) and loss_rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY:
+        if nodes and loss_rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY:
             yield name, mount, nodes
 
 
@@ -290,7 +289,7 @@ def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, 
 
     A pending search has the result None.
     """
-    if not len(tables.backup_targets) or not lineages.is_stored(tables):
+    if not len(tables.backup_targets):
         return
     if task.node_id or tables.tasks.get(task.id) is None:
         # No search is made for a task that has a node, or for a hypothetical task that is not stored.
@@ -425,8 +424,3 @@ def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
     followed = {name for _, name, _, _ in followed_volumes(task, tables)}
     others = tuple(name for name in demand.volumes if name not in followed)
     return replace(demand, homes=bindings(task, tables), volumes=others)
-
-
-def is_stored(tables: ReadTables) -> bool:
-    """Whether homes are stored, which needs the support of all managers."""
-    return any(features.supports(cluster, features.VOLUME_HOMES) for cluster in tables.clusters)

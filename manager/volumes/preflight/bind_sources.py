@@ -14,7 +14,6 @@ from flota.specs.findings import Finding, Severity
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.volumes.missing_source import is_docker_state, remedy
 from flota.specs.volumes.writers import data_binds, is_global, lasting_volumes, required_sources
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeState
@@ -116,9 +115,7 @@ def _is_placed_by_sources(spec: ServiceSpec, before: ServiceSpec | None, tables:
     """Whether the scheduler is free to choose a node that has the sources (bind_placement.py)."""
     if is_global(spec) or (before is not None and data_binds(before.task.container.mounts)):
         return False
-    if any(tables.nodes.by("volume", mount.source) for mount in lasting_volumes(spec.task.container.mounts)):
-        return False
-    return any(features.supports(cluster, features.BIND_PLACEMENT) for cluster in tables.clusters)
+    return not any(tables.nodes.by("volume", mount.source) for mount in lasting_volumes(spec.task.container.mounts))
 
 
 def _of_source(source: str, answers: Answers, is_placed: bool) -> Iterator[Finding]:

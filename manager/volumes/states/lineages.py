@@ -3,23 +3,12 @@
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes.lineage import EARLIER_STATE, OLDER_THAN_COPY, difference, is_removed, lineage_of
-from flota.v1 import features
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import Volume, VolumeLineage
 from flota.v1.volume_moves import is_unfinished, newest_state
 
 # A home remembers this many replaced volumes. A cache adds one with each change of its node.
 _MAX_REPLACED = 16
-
-
-def is_stored(tables: ReadTables) -> bool:
-    """Whether all managers maintain lineages."""
-    return any(features.supports(cluster, features.VOLUME_LINEAGE) for cluster in tables.clusters)
-
-
-def compares_histories(tables: ReadTables) -> bool:
-    """Whether all managers can offer the choice between a home and a later state."""
-    return any(features.supports(cluster, features.VOLUME_HISTORIES) for cluster in tables.clusters)
 
 
 def chosen_epoch(home: VolumeHome) -> int:
@@ -98,7 +87,7 @@ def _wrong_data(home: VolumeHome, node: Node) -> str:
     if (volume := reported(node, home.name)) is None:
         return ""
     why = storage_fault(home, volume)
-    if why or not _can_compare(home, node, volume) or _is_replacement(home, node, volume):
+    if why or not _can_compare(home, volume) or _is_replacement(home, node, volume):
         return why
     return difference(lineage_of(volume), home.lineage)
 
@@ -134,11 +123,9 @@ def was_removed(home: VolumeHome, node: Node) -> bool:
     return home.HasField("lineage") and is_removed(home.name, home.lineage, node.description.removed_volumes)
 
 
-def _can_compare(home: VolumeHome, node: Node, volume: Volume) -> bool:
+def _can_compare(home: VolumeHome, volume: Volume) -> bool:
     """Whether the lineages can be compared. A truncated node description has only volume names."""
-    return (
-        home.HasField("lineage") and volume.HasField("created_at") and features.supports(node, features.VOLUME_LINEAGE)
-    )
+    return home.HasField("lineage") and volume.HasField("created_at")
 
 
 def _is_replacement(home: VolumeHome, node: Node, volume: Volume) -> bool:
@@ -158,7 +145,7 @@ def follow(home: VolumeHome, node: Node) -> None:
         is_settled = home.epoch in (1, home.used_in_epoch) and not is_unfinished(home.move)
         if not (is_settled and volume.generation):
             return
-    elif not _can_compare(home, node, volume):
+    elif not _can_compare(home, volume):
         return
     elif _is_replacement(home, node, volume):
         start_anew(home)
@@ -172,7 +159,7 @@ def follow(home: VolumeHome, node: Node) -> None:
 def take(home: VolumeHome, tables: ReadTables) -> None:
     """Set the home's lineage, in place, to that of the volume which a user has restored or accepted on its node."""
     node = tables.nodes.get(home.node_id) or Node()
-    if is_stored(tables) and (volume := reported(node, home.name)) is not None and volume.HasField("created_at"):
+    if (volume := reported(node, home.name)) is not None and volume.HasField("created_at"):
         if home.HasField("lineage") and volume.created_at != home.lineage.created_at:
             start_anew(home)
         _record(home, node, volume)

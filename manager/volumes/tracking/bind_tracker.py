@@ -19,8 +19,7 @@ from flota.manager.volumes.preflight.bind_sources import CheckTask, ask
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.volumes.writers import placing_binds, required_sources
-from flota.v1 import features
-from flota.v1.objects_pb2 import BindHome, BindSearch, Cluster, Node, Service, Task
+from flota.v1.objects_pb2 import BindHome, BindSearch, Node, Service, Task
 
 # A node has _TIMEOUT seconds to answer. A search is repeated after _INTERVAL seconds per batch of nodes.
 _TIMEOUT, _INTERVAL = 5.0, 5.0
@@ -39,7 +38,7 @@ class BindTracker(KeyedController[str]):
     """The keys are task ids. Without `check`, as in a simulation, every node has every path."""
 
     name = "bind mounts"
-    kinds = ("task", "node", "service", "cluster", "volume_home", "stack")
+    kinds = ("task", "node", "service", "volume_home", "stack")
 
     def __init__(self, store: Store, clock: Clock, check: CheckTask | None) -> None:
         super().__init__(store, clock)
@@ -53,7 +52,7 @@ class BindTracker(KeyedController[str]):
         return [task.id for task in self._store.tasks if _is_tracked(task)]
 
     def _keys_of(self, event: Event) -> list[str]:
-        obj, old = event.object, event.old
+        obj = event.object
         if isinstance(obj, Task):
             return [obj.id] if _is_tracked(obj) or obj.id in self._pending else []
         if isinstance(obj, Service):
@@ -61,8 +60,6 @@ class BindTracker(KeyedController[str]):
             own = [task.id for task in self._store.tasks.by("service", obj.id)] if has_binds else []
             # The service may share a volume with a pending task, which then needs this service's sources too.
             return [*own, *self._pending] if required_sources(obj.spec.task.container.mounts) else own
-        if isinstance(obj, Cluster):
-            return self._all_keys() if isinstance(old, Cluster) and old.feature_level != obj.feature_level else []
         # A search that has begun repeats periodically, so node events need not trigger it again.
         return [id for id, asked in self._pending.items() if not asked or not isinstance(obj, Node)]
 
@@ -86,7 +83,7 @@ class BindTracker(KeyedController[str]):
         self._pending[key], found = bool(nodes), list[str]()
         for start in range(0, len(nodes), _NODES_AT_ONCE):
             batch = nodes[start : start + _NODES_AT_ONCE]
-            answers = await asyncio.gather(*(self._has_sources(node, task, checked) for node in batch))
+            answers = await asyncio.gather(*(self._has_sources(node, checked) for node in batch))
             found += [node.id for node, has in zip(batch, answers, strict=True) if has]
         search = BindSearch(node_ids=sorted(found))
         if not task.HasField("bind_search") or task.bind_search != search:
@@ -115,12 +112,9 @@ class BindTracker(KeyedController[str]):
                 search.lacking = sorted(node.id for node in (await ask(nodes, sources, self._check)).lacking)
             return search.lacking
 
-    async def _has_sources(self, node: Node, task: Task, checked: Task) -> bool:
+    async def _has_sources(self, node: Node, checked: Task) -> bool:
         if self._check is None:
             return True
-        if not features.supports(node, features.MOVE_BACK):
-            # An older worker lacks this check. It rejects a task whose source is missing, unless it creates the source.
-            return checked == task
         try:
             async with asyncio.timeout(_TIMEOUT + transit_time(node)):
                 await self._check(node, checked)
@@ -135,7 +129,7 @@ def _is_tracked(task: Task) -> bool:
 
 
 def _unstored(tx: Transaction, task_id: str) -> list[BindHome]:
-    if (task := tx.tasks.get(task_id)) is None or not features.supports(tx.cluster, features.BIND_HOMES):
+    if (task := tx.tasks.get(task_id)) is None:
         return []
     stored = tx.bind_homes
     return [one for one in bind_homes.homes_of(task, tx) if one.node_id != (stored.get(one.id) or BindHome()).node_id]

@@ -19,8 +19,7 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.services.replicas import max_replicas
 from flota.specs.volumes.writers import is_only_writer, written_alone
-from flota.v1 import features
-from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
@@ -65,11 +64,7 @@ def tend(tx: Transaction, home_id: str) -> None:
     changed = copy.deepcopy(home)
     if (node := tx.nodes.get(home.node_id)) is not None:
         changed.used_in_epoch = _used_in_epoch(home, tx)
-        if not lineages.is_stored(tx) or not features.supports(node, features.VOLUME_LINEAGE):
-            # Without lineage support, the node does not report volume removals.
-            changed.ClearField("lineage")
-        else:
-            lineages.follow(changed, node)
+        lineages.follow(changed, node)
         is_removed = lineages.was_removed(changed, node) and lineages.reported(node, home.name) is None
         # If the volume went missing while a service referenced it, it counts as lost and keeps its home.
         if is_removed or (changed == home and homes.is_void(home, tx)):
@@ -126,7 +121,7 @@ class Homes(WatchLoop):
     """The control loop that maintains volume homes. Runs on the leader."""
 
     name = "homes"
-    kinds = ("task", "node", "service", "cluster", "volume_home")
+    kinds = ("task", "node", "service", "volume_home")
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
@@ -167,10 +162,6 @@ class Homes(WatchLoop):
                     self._homes |= {home.id: None for home in self._store.volume_homes if name in home.writers}
             elif isinstance(obj, VolumeHome) and not removed and _is_unconfirmed(obj):
                 self._homes[obj.id] = None
-            elif isinstance(obj, Cluster) and isinstance(old, Cluster) and old.feature_level != obj.feature_level:
-                self._homes |= {home.id: None for home in self._store.volume_homes}
-                for service in self._store.services:
-                    self._touch_service(service)
 
     def _note_task(self, task: Task, removed: bool) -> None:
         self._tasks[task.id] = None
@@ -200,8 +191,7 @@ class Homes(WatchLoop):
         id = next(iter(dirty))
         del dirty[id]
         try:
-            if homes.is_stored(self._store):
-                await self._store.update(lambda tx: change(tx, id))
+            await self._store.update(lambda tx: change(tx, id))
         except (StoreError, FlotaError) as error:
             _log.warning("cannot commit", reason=str(error))
             dirty[id] = None

@@ -177,7 +177,7 @@ class SnapshotWorld(disasters.BackupWorld):
                 self.promises.check_nothing_is_destroyed()
 
     def more_loops(self, calls):
-        self.copy_nodes = CalledNodes(calls, self.store)
+        self.copy_nodes = CalledNodes(calls)
         return [*super().more_loops(calls), KeptStates(self.store, self.clock, self.copy_nodes)]
 
     def take_snapshots(self):

@@ -1,16 +1,12 @@
 """After a failed write on a home's disk, a state from before it survives, and the problem lasts until it is settled."""
 
 import asyncio
-import copy
 
 import pytest
 
 from flota.base import file_systems
 from flota.manager.volumes.copies.pruning import kept_volumes
-from flota.manager.volumes.handover.receive_requests import receive_request
-from flota.rpc.errors import FailedPrecondition
 from flota.v1.types_pb2 import Driver
-from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 from flota.worker.volumes import space
 from flota.worker.volumes.transfer import incoming
 from tests.simulation.volumes.handover_scenes import lost_rows, stored, with_two_volumes, writers
@@ -158,15 +154,3 @@ async def test_a_move_keeps_the_copy_and_takes_the_problem_along(world, home, ho
     [problem] = await problems(world)
     assert f"--node {stored(world).hostname} data" in problem.fix
     assert "promoted" not in str(await promote(world))
-
-
-@with_two_volumes()
-async def test_a_node_of_an_earlier_release_is_sent_nothing_over_its_copy(world, home, holder):
-    tx = world.store.trial()
-    node = copy.deepcopy(tx.nodes.get(holder.id))
-    node.description.engine.version = "0.8.0"
-    tx.update(node)
-    receive_request(stored(world), MeasureVolumesResponse.Use(), holder.id, tx)
-    failed = MeasureVolumesResponse.Use(write_failure={"seen_at": {"seconds": 1}})
-    with pytest.raises(FailedPrecondition, match=r"is left as it is.*flota 0\.8\.0 on node"):
-        receive_request(stored(world), failed, holder.id, tx)

@@ -12,7 +12,7 @@ import pytest
 from flota.base.background import cancel
 from flota.manager.volumes.leases import WriterLeases
 from flota.manager.volumes.leases.extensions import LeaseExtensions
-from flota.rpc.errors import Unavailable, Unsupported
+from flota.rpc.errors import Unavailable
 from flota.specs.volumes.copies import margin
 from flota.v1.raft_pb2 import Entry
 from flota.v1.task_states import is_terminal
@@ -38,7 +38,6 @@ class LeasingManagers(Volumes):
         self.renewals_arrive = True
         # The seconds that a message takes, by (caller, manager).
         self.delays = {}
-        self.old_release = set()
         self.rafts = {id: member(id, MANAGERS) for id in MANAGERS}
         self.managers = {}
         for id in MANAGERS:
@@ -60,8 +59,6 @@ class LeasingManagers(Volumes):
 
     async def call(self, caller, id, handle):
         await asyncio.sleep(self.delays.get((caller, id), 0.01))
-        if id in self.old_release:
-            raise Unsupported("unknown method")
         answer = handle(self.managers[id])
         await asyncio.sleep(self.delays.get((caller, id), 0.01))
         return answer
@@ -156,16 +153,6 @@ async def test_the_leader_restarts_its_timers_when_the_managers_change():
         await scene.watch(60)
         scene.cut("node", 2, 3)
         scene.rafts[1] = member(1, [1])
-        await scene.watch(27)
-        assert scene.has_ended
-
-
-@on_virtual_time
-async def test_leases_expire_as_before_while_a_manager_has_an_earlier_release():
-    async with running() as scene:
-        await scene.change(scene.store.cluster, feature_level=6)
-        scene.old_release = {2}
-        scene.cut("leader", 3)
         await scene.watch(27)
         assert scene.has_ended
 

@@ -120,19 +120,6 @@ async def test_the_managers_do_not_promote_a_very_old_copy(world, service_id):
     assert not world.programs(service_id)
 
 
-@with_volume("lease=20s,volume-opt=type=nfs,volume-opt=device=:/export", nodes=2)
-async def test_a_node_of_an_earlier_release_gets_no_task_with_a_lease(world, service_id):
-    [machine] = machines(world, service_id)
-    [other] = (one for one in world.machines if one is not machine)
-    await world.change_node(other.id, lambda node: node.description.ClearField("copies_volumes"))
-    machine.cut()
-    await asyncio.sleep(30)
-    assert "too old for copies and leases" in errors(world, service_id)
-    await world.change_node(other.id, lambda node: setattr(node.description, "copies_volumes", True))
-    await asyncio.sleep(5)
-    assert machines(world, service_id) == [other]
-
-
 @with_volume("copies=2,every=5s,on-loss=copy")
 async def test_a_task_that_was_assigned_before_the_disk_was_lost_does_not_start_empty(world, service_id):
     [machine] = machines(world, service_id)

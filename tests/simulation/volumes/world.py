@@ -323,7 +323,7 @@ class World(FaultySwarm):
         super().start_leader()
         self._terms += 1
         calls = Calls(self)
-        nodes = copy_nodes.CalledNodes(calls, self.store)
+        nodes = copy_nodes.CalledNodes(calls)
         copies = Copies(self.store, self.clock, nodes, self.rng)
         self.moves = Moves(self.store, self.clock, move_nodes.CalledTransferNodes(calls, _no_credentials), self.rng)
         self.service = VolumeCopies(self.store, self.clock, copies)

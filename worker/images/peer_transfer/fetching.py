@@ -98,7 +98,7 @@ class OtherNodes:
         return None
 
     async def claim(self, request: ClaimLayerRequest) -> Sequence[Holder]:
-        """Return the nodes to fetch a layer from; empty if no manager responds, or only one of an older release."""
+        """Return the nodes to fetch a layer from; empty if no manager responds."""
         try:
             return (await self._claim(request)).sources
         except FlotaError:

@@ -1,7 +1,7 @@
 """Waits for the parts of layers for as long as their sender's bytes arrive.
 
-gRPC delivers only whole messages. Nodes before 0.9.0 send messages of 1 MiB, four at once, and those take minutes on a
-thin line. The kernel's count of received bytes tells such a sender from one that hangs.
+gRPC delivers only whole messages. Until a sender has found its line to be thin, its messages are large, and may take
+minutes. The kernel's count of received bytes tells such a sender from one that hangs.
 """
 
 import asyncio

@@ -72,9 +72,7 @@ class Lines:
     def __init__(self) -> None:
         self._lines: dict[str, _Line] = {}
 
-    async def pieces(
-        self, parts: AsyncIterator[bytes], context: Any, *, may_compress: bool
-    ) -> AsyncGenerator[Piece, None]:
+    async def pieces(self, parts: AsyncIterator[bytes], context: Any) -> AsyncGenerator[Piece, None]:
         """Yield `parts` in the form that suits the line of the call with this gRPC context."""
         async with AsyncExitStack() as stack:
             line: _Line | None = None
@@ -87,7 +85,7 @@ class Lines:
                         yield Piece(part[start:])
                         break
                     data = part[start : start + SMALL_PART]
-                    frame = await asyncio.to_thread(compressed, data) if may_compress else None
+                    frame = await asyncio.to_thread(compressed, data)
                     yield Piece(data) if frame is None else Piece(frame, is_compressed=True)
 
     @asynccontextmanager

@@ -196,7 +196,7 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
         if not self._fetches.has(request.image_id, request.diff_id):
             raise ImageNotFound(f"image {request.image_id} has no layer {request.diff_id} here")
         reading = self._stored(request.diff_id, request.offset)
-        pieces = self._lines.pieces(reading, context, may_compress=request.accepts_compressed)
+        pieces = self._lines.pieces(reading, context)
         async with aclosing(reading), aclosing(pieces):
             async for piece in pieces:
                 yield LayerPart(data=piece.data, compressed=piece.is_compressed)
@@ -214,7 +214,7 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
             reading = self._stored(diff_id, request.plain_offset)
         else:
             raise ImageNotFound(f"image {request.reference} has no layer {request.digest} here")
-        pieces = self._lines.pieces(reading, context, may_compress=request.accepts_compressed)
+        pieces = self._lines.pieces(reading, context)
         async with aclosing(reading), aclosing(pieces):
             yield first
             async for piece in pieces:

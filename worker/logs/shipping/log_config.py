@@ -21,7 +21,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import task_name
 
 _FILE = "order.json"
-# A separate file, because after a downgrade, release 0.2.0 ignores a log config that has an unknown field.
+# A separate file, because a worker of an earlier release ignores a log config that has an unknown field.
 _OWNER_FILE = "owner"
 _SHORT = 12
 _SERVICE_NAME = "com.docker.swarm.service.name"

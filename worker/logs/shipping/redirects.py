@@ -28,7 +28,6 @@ async def redirect_backlogs(shipper: Shipper, channel: grpc.aio.Channel, retired
             try:
                 answer = await stub.GetLogCollectors(GetLogCollectorsRequest(service_names=names), timeout=_TIMEOUT)
             except grpc.aio.AioRpcError as error:
-                # A leader before 0.7.0 lacks the call.
                 _log.debug("cannot get the current log collectors", reason=error.details())
             else:
                 await shipper.redirect(answer.collectors)

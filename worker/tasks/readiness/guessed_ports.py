@@ -21,7 +21,7 @@ class GuessedPorts:
     @cached_property
     def ports(self) -> set[int]:
         task = self._task
-        # Leaders before 0.5.0 set no `awaited_ports`.
+        # A task that was stored before 0.5.0 has no `awaited_ports`.
         if task.predecessor_ports and not task.awaited_ports:
             return exposed_ports(task).intersection(task.predecessor_ports)
         return set(task.awaited_ports)

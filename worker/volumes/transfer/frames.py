@@ -20,16 +20,16 @@ HOLE = 6
 CLOSE, REMOVE = 7, 8
 # These delimit a pass. `number` is the epoch in BEGIN and the serial in END. END also has the sender's digest.
 BEGIN, END = 9, 10
-# From the sender: `number` is the version, `data` the token. `path` is RESUMES from 0.9.0 on.
+# From the sender: `number` is the version, `data` the token. `path` is RESUMES, which a receiver of 0.10.0 needs.
 HELLO = 11
 RESUMES = "resumes"
 # From the receiver: first its index (SEED, each ENTRY with its BLOCKS, DONE), then DONE or FAILED after each pass.
 SEED, ENTRY, BLOCKS, DONE, FAILED = 12, 13, 14, 15, 16
-# The number of a FAILED frame. Receivers before 0.10.0 send 0.
+# The number of a FAILED frame.
 FOR_ANY_CAUSE, FOR_LACK_OF_SPACE = 1, 2
 # Only in the journal of an import: the file's content is that of the staged clone with this `number`.
 CLONE = 17
-# In the index for a sender that RESUMES: the hashes of the blocks that interrupted passes have brought (resumption.py).
+# In the index: the hashes of the blocks that interrupted passes have brought (resumption.py).
 RECEIVED = 18
 # Only on the wire, in the first pass: like DATA and SPARSE_DATA, with such hashes in place of the blocks.
 KNOWN_DATA, KNOWN_SPARSE_DATA = 19, 20

@@ -34,9 +34,9 @@ def main(next_order: Callable[[], Order]) -> None:
     if order["sender_id"]:
         with _listen(order["host"]) as listener:
             helper.say(port=listener.getsockname()[1])
-            connection, resumes = _accept(listener, order)
+            connection = _accept(listener, order)
         try:
-            _receive(connection, directory, order, resumes)
+            _receive(connection, directory, order)
         except helper.FAILURES as error:
             helper.say(**helper.report(error))
             _refuse(connection, error)
@@ -65,8 +65,8 @@ def _listen(host: str) -> socket.socket:
     raise TransferError(f"TCP ports {PORTS[0]} to {PORTS[-1]} are in use")
 
 
-def _accept(listener: socket.socket, order: Order) -> tuple[Connection, bool]:
-    """Wait for the expected sender, and reject all other connections. Also return whether the sender can resume."""
+def _accept(listener: socket.socket, order: Order) -> Connection:
+    """Wait for the expected sender, and reject all other connections."""
     deadline, last = time.monotonic() + _SENDER_LIMIT, ""
     while (left := deadline - time.monotonic()) > 0:
         listener.settimeout(left)
@@ -79,7 +79,7 @@ def _accept(listener: socket.socket, order: Order) -> tuple[Connection, bool]:
             if hello.number != frames.VERSION:
                 raise TransferError(f"the sender speaks version {hello.number}, this node {frames.VERSION}")
             connection.wait_without_limit()
-            return connection, hello.path == frames.RESUMES
+            return connection
         except helper.FAILURES as error:
             last = last if isinstance(error, TimeoutError) else f" (rejected a connection: {helper.words(error)})"
             if connection is not None:
@@ -156,10 +156,10 @@ class Passes:
         return end if self._held else _apply_pass(self.applier, directory, epoch, None)
 
 
-def _receive(connection: Connection, directory: Path, order: Order, resumes: bool) -> None:
+def _receive(connection: Connection, directory: Path, order: Order) -> None:
     passes = Passes(directory, order["epoch"], order["whole"], order["held"], order["recorded"])
     with connection.yielding():
-        _send_index(connection, passes.applier.index, passes.received.offer() if resumes else ())
+        _send_index(connection, passes.applier.index, passes.received.offer())
         # The end of the index is still in the socket until the sender answers.
         begin = _next_pass(connection)
     while begin is not None:

@@ -50,16 +50,16 @@ def changed(message, **fields):
     return result
 
 
-def cluster(level=LEVEL, on_loss=OnLoss.ON_LOSS_WAIT, **fields):
-    return changed(Cluster(id="swarm", feature_level=level, spec={"volume_on_loss": on_loss}), **fields)
+def cluster(on_loss=OnLoss.ON_LOSS_WAIT, **fields):
+    return changed(Cluster(id="swarm", feature_level=LEVEL, spec={"volume_on_loss": on_loss}), **fields)
 
 
 def volume(name="data", **fields):
     return changed(Volume(name=name, created_at={"seconds": 100}, generation=1), **fields)
 
 
-def node(name, *volumes, state=READY, release="", **fields):
-    description = {"hostname": name, "copies_volumes": True, "engine": {"version": release}}
+def node(name, *volumes, state=READY, **fields):
+    description = {"hostname": name, "copies_volumes": True}
     description["volumes"] = [volume(given) if isinstance(given, str) else given for given in volumes]
     return changed(Node(id=name, description=description, status={"state": state, "since": {"seconds": NOW}}), **fields)
 

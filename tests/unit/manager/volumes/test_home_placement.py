@@ -107,14 +107,12 @@ def allowed(store, name="db"):
     upgraded_disk_lost=([], UPGRADED, node("a")),
     only_copy=([""], *ONLY_COPY),
     copy_of_cache=([], *ONLY_COPY, CACHE),
-    copy_before_homes=([], *ONLY_COPY, cluster(3)),
     copy_and_original=(["a"], *ONLY_COPY, node("a", "data")),
     copy_and_home=([], *ONLY_COPY, unused_home()),
     named_like_copy=([], *NEW, node("b", "data.copy", volume("other.copy", is_copy=True))),
     copy_of_old_worker=([""], *NEW, COPIED, node("b", "data.copy")),
     obsolete_copy=([], *NEW, COPIED, node("b", "data.copy", obsolete_copies={"data.copy": {"seconds": 100}})),
     disk_lost_after_task=([""], node("a"), ended()),
-    old_node_without_lineage=(["a"], node("a", volume(created_at=5), release="0.2.0")),
 )
 def test_a_writer_runs_only_where_its_data_is(expected, given):
     assert allowed(store_with(*given)) == expected
@@ -260,7 +258,6 @@ EMPTY_ON_B = node("b", volume(is_empty=True))
     searching=(["SEARCHING"], *NEW),
     plan_of_other_service=(["SEARCHING"], *NEW, DB, changed(READER, spec__backups=[{"to": "nas"}])),
     plan_of_other_volume=([], *NEW, DB, changed(BOTH, spec__backups=[{"to": "nas", "path": "/1"}])),
-    old_managers=([], *NEW, cluster(4)),
     cache=([], *NEW, changed(CACHE, spec__backups=[{"to": "nas"}])),
     placed=([], *NEW, task("b", id="db@")),
     dry_run=([], *NEW, Without(task(""))),
@@ -315,7 +312,6 @@ def listed(tables):
     first=([("b", 1, "db")], DB, *NEW),
     first_by_reader=([("b", 1, "db")], READER, *NEW),
     volume_of_other_swarm=([("b", 8, "db")], DB, *NEW, node("b", volume(epoch=7))),
-    old_managers=([], DB, *NEW, cluster(3)),
     second_writer=([("b", 1, "db", "cron")], CRON, home("b"), node("b", "data")),
     writer_with_own_data=([("a", 1, "db"), ("b", 2, "cron")], CRON, ended("b", of=CRON)),
     cache=([("b", 2, "db", "cron")], CACHE, CRON, A_DOWN, ended(), home(writers=["db", "cron"])),
@@ -409,13 +405,6 @@ def test_a_set_is_restored_together_only_from_one_target(expected, given):
 @cases(data=(["data"], DB), cache=([], CACHE), new=([], DB, NO_HOME))
 def test_only_a_stored_home_of_lasting_data_binds_a_task(expected, given):
     assert [found.name for found in homes.binding_homes(task(of=given[0]), store_with(*given))] == expected
-
-
-def test_no_lineage_is_stored_for_managers_that_would_not_maintain_it():
-    tx = store_with(cluster(4), unused_home()).trial()
-    home_writes.write(tx, tx.volume_homes.get("data"), tx.nodes.get("a"))
-    assert not tx.writes
-    assert not home_writes.first_home("data", tx.nodes.get("a"), tx).HasField("lineage")
 
 
 def test_a_move_to_a_removed_node_still_binds_the_task():

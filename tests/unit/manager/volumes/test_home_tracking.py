@@ -36,7 +36,6 @@ from tests.unit.manager.volumes.objects import (
     Without,
     cases,
     changed,
-    cluster,
     copy_on,
     ended,
     home,
@@ -98,9 +97,6 @@ def test_a_home_follows_only_the_last_writer(expected, given):
     used_elsewhere=([home(used_in_epoch=0)], unused_home(), task("b"), task("a", ASSIGNED)),
     not_reported=([unused_home()], unused_home(), node("a"), task()),
     service_removed=([home(used_in_epoch=0)], NO_DB),
-    old_node=([home(lineage=None)], node("a", "data", release="0.2.0")),
-    old_managers=([home(lineage=None)], cluster(4)),
-    removed_on_old_node=([], NO_DB, node("a", release="0.2.0")),
     node_removed=([home()], NO_NODE_A, node("b", "data")),
     node_and_service_removed=([], NO_NODE_A, NO_DB),
     rejoined=([home("d", hostname="a", epoch=2)], NO_NODE_A, REJOINED),
@@ -141,8 +137,6 @@ def test_the_copies_of_a_removed_volume_become_obsolete():
     node_rejoins=(REJOINED, NO_NODE_A),
     new_epoch=(home(epoch=2), task()),
     new_node=(home(lineage_node_id="b"),),
-    homes_supported=(cluster(), cluster(3), NO_HOME, task()),
-    lineages_supported=(cluster(), cluster(4)),
 )
 @on_virtual_time
 async def test_an_event_has_the_effect_that_a_new_leader_would_compute(expected, given):
@@ -237,10 +231,7 @@ FAULTY = node("b", volume(last_refusal="is missing"))
     several_writers=([], "b", NO_HOME, service(replicas=2)),
     beside_home=([("a", 1, 100)], "b", FAULTY),
     fault_beside_home=([("a", 1, 100)], "b", node("b", volume(storage_fault="is missing"))),
-    fault_with_old_managers=([], "b", FAULTY, NO_HOME, cluster(4)),
     home_has_data=("is on a", "b"),
-    old_node=("later release on a", "a", node("a", release="0.2.0")),
-    old_managers=("on all managers", "a", cluster(4)),
     unknown_node=("not found", "z"),
     no_node=("which node?", ""),
 )

@@ -16,7 +16,6 @@ from flota.manager.availability import is_restarting
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
-from flota.rpc.errors import Unsupported
 from flota.rpc.servers import node_server
 from flota.v1.dispatcher_pb2 import (
     AssignmentChange,
@@ -27,8 +26,6 @@ from flota.v1.dispatcher_pb2 import (
     ReportAnswer,
     SessionMessage,
     SessionRequest,
-    UpdateTaskStatusRequest,
-    UpdateTaskStatusResponse,
     WorkerReport,
 )
 from flota.v1.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherServicer_to_server
@@ -298,7 +295,16 @@ def _state(swarm: DispatcherSwarm, task_id: str) -> TaskState.ValueType:
     return stored.status.state
 
 
-class Forgetful(DispatcherServicer):
+class FakeManager(DispatcherServicer):
+    """Answers the heartbeats on the report stream with `Heartbeat`, and acknowledges all other reports."""
+
+    async def Reports(self, reports: AsyncIterator[WorkerReport], context: Any) -> AsyncIterator[ReportAnswer]:
+        async for report in reports:
+            heartbeat = await self.Heartbeat(report.heartbeat, context) if report.HasField("heartbeat") else None
+            yield ReportAnswer(number=report.number, heartbeat=heartbeat)
+
+
+class Forgetful(FakeManager):
     """A manager that skips a message in the first assignments stream. The second stream has no gap."""
 
     def __init__(self) -> None:
@@ -321,7 +327,7 @@ class Forgetful(DispatcherServicer):
         await asyncio.Event().wait()
 
 
-class Slow(DispatcherServicer):
+class Slow(FakeManager):
     """A manager that never answers the first session's heartbeats."""
 
     def __init__(self) -> None:
@@ -364,28 +370,6 @@ class Overloaded(Slow):
             self.answered.set()
         await asyncio.sleep(1.1)
         return HeartbeatResponse()
-
-
-class Older(Slow):
-    """A manager of an older release. It forwards the leader's session message but does not implement Reports."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.updates: list[str] = []
-        self.updated = asyncio.Event()
-
-    async def Session(self, request: SessionRequest, context: Any) -> AsyncIterator[SessionMessage]:
-        yield SessionMessage(session_id="s", takes_reports=True)
-        await asyncio.Event().wait()
-
-    async def Reports(self, reports: AsyncIterator[WorkerReport], context: Any) -> AsyncIterator[ReportAnswer]:
-        raise Unsupported("Method not found!")
-        yield ReportAnswer()
-
-    async def UpdateTaskStatus(self, request: UpdateTaskStatusRequest, context: Any) -> UpdateTaskStatusResponse:
-        self.updates += [update.task_id for update in request.updates]
-        self.updated.set()
-        return UpdateTaskStatusResponse()
 
 
 @asynccontextmanager
@@ -434,13 +418,3 @@ async def test_a_worker_leaves_a_dead_connection_for_one_that_answers(tmp_path: 
             wire.cut()
             await one.taken.until(lambda: one.taken.completes == 2)
             assert "a new one to" in one.membership._error
-
-
-async def test_reports_fall_back_to_unary_calls_behind_an_older_manager(tmp_path: Path) -> None:
-    manager = Older()  # type: ignore[abstract]
-    async with facing(manager, tmp_path) as one:
-        one.reporter.put("t1", TaskStatus(state=RUNNING))
-        async with asyncio.timeout(TIMEOUT):
-            await manager.updated.wait()
-        assert manager.updates == ["t1"]
-        assert one.membership.connected

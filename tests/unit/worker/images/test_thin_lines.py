@@ -72,13 +72,12 @@ def test_a_descriptor_that_is_reused_during_the_search_is_left_alone(connection:
 
 
 @pytest.mark.parametrize(
-    ("is_thin", "may_compress", "part", "count", "is_compressed"),
-    [(True, True, TEXT, 5, True), (True, False, TEXT, 5, False), (True, True, os.urandom(300_000), 5, False),
-     (False, True, TEXT, 1, False)],
-    ids=["thin", "a receiver of 0.8.0", "incompressible", "fast"],
-)  # fmt: skip
+    ("is_thin", "part", "count", "is_compressed"),
+    [(True, TEXT, 5, True), (True, os.urandom(300_000), 5, False), (False, TEXT, 1, False)],
+    ids=["thin", "incompressible", "fast"],
+)
 async def test_only_a_thin_line_gets_small_and_compressed_parts(
-    connection: Connection, monkeypatch, is_thin: bool, may_compress: bool, part: bytes, count: int, is_compressed: bool
+    connection: Connection, monkeypatch, is_thin: bool, part: bytes, count: int, is_compressed: bool
 ) -> None:
     monkeypatch.setattr(sending, "_THIN_LINE", math.inf if is_thin else 0)
     context = SimpleNamespace(peer=lambda: "ipv4:{}:{}".format(*connection[0].getsockname()))
@@ -86,7 +85,7 @@ async def test_only_a_thin_line_gets_small_and_compressed_parts(
     async def layer():
         yield part
 
-    async with aclosing(sending.Lines().pieces(layer(), context, may_compress=may_compress)) as sent:
+    async with aclosing(sending.Lines().pieces(layer(), context)) as sent:
         pieces = [piece async for piece in sent]
     assert [piece.is_compressed for piece in pieces] == [is_compressed] * count
     assert b"".join(wire.decompressed(piece.data) if is_compressed else piece.data for piece in pieces) == part

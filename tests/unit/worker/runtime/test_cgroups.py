@@ -124,15 +124,6 @@ def test_containers_get_half_the_default_weight_on_v1(kernel: Path) -> None:
     assert (kernel / "memory/machine/flota").is_dir()
 
 
-def test_monitors_of_an_earlier_release_move_out_of_the_limited_group(
-    kernel: Path, group: Callable[[str], Path]
-) -> None:
-    (group("machine/flota/monitors") / "cgroup.procs").write_text("77\n")
-    Cgroups(V2, kernel).prepare()
-    assert (kernel / "machine/flota-monitors/cgroup.procs").read_text() == "77"
-    assert not (kernel / "machine/flota/monitors").exists()
-
-
 def test_members_includes_the_processes_of_nested_groups(kernel: Path, group: Callable[[str], Path]) -> None:
     (group("machine/flota/c") / "cgroup.procs").write_text("1\n2\n")
     (group("machine/flota/c/inner") / "cgroup.procs").write_text("3\n")

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundRequest
@@ -594,15 +594,14 @@ async def test_a_transfer_needs_a_home_and_a_sender(copies, field):
         await anext(TransferCalls(copies, None, None).ReceiveVolume(ReceiveVolumeRequest(**{field: "id"}), None))
 
 
-@pytest.mark.parametrize(("error", "pruned"), [(Unsupported, ["moved", "plain"]), (Unavailable, ["plain"])])
-async def test_a_prune_keeps_the_states_that_no_manager_can_compare(copies, error, pruned):
+async def test_a_prune_keeps_the_states_that_no_manager_can_compare(copies):
     async def ask(names):
-        raise error("no answer")
+        raise Unavailable("no answer")
 
     fill(copies, {"plain": ("", 0, 0), "moved": ("", 2, 5), "db.copy": ("home", 1, 5), "db.diverged-0": ("", 0, 0)})
     copies.volumes.kept_by_managers = ask
     gone, kept = await copies.volumes.prune(lambda volume: True)
-    assert gone == pruned
+    assert gone == ["plain"]
     assert kept.keys() == contents(copies).keys()
 
 

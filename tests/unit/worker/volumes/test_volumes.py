@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import pytest
 
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.v1.dispatcher_pb2 import GetVolumeUsersResponse
 from flota.v1.local_pb2 import (
     CreateVolumeRequest,
@@ -525,16 +525,17 @@ async def test_a_directory_without_a_record_is_no_volume(calls):
     assert await listed(calls) == {}
 
 
-@pytest.mark.parametrize(("error", "doubt"), [(Unsupported("too old"), ""), (TimeoutError(), "no manager answers")])
-async def test_without_the_managers_only_the_volumes_of_services_tasks_count(error, doubt):
+async def test_without_the_managers_only_the_volumes_of_services_tasks_count():
     async def ask(names):
-        raise error
+        raise TimeoutError
 
     tasks = Task(service_id="1", service_annotations={"name": "wiki"}), Task()
     for task in tasks:
         task.spec.container.mounts.add(type=Mount.TYPE_VOLUME, source="pages")
         task.spec.container.mounts.add(type=Mount.TYPE_IMAGE, source="tools")
-    assert await service_users(["pages", "tools"], ask, lambda: tasks) == ServiceUsers({"pages": ["wiki"]}, doubt)
+    assert await service_users(["pages", "tools"], ask, lambda: tasks) == ServiceUsers(
+        {"pages": ["wiki"]}, "no manager answers"
+    )
 
 
 async def test_anonymous_volumes_are_pruned_without_the_managers_unless_they_get_a_user(calls):

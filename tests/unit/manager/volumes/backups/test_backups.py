@@ -121,11 +121,6 @@ async def test_a_plan_needs_its_target(swarm: BackupSwarm) -> None:
     await swarm.create()
     with pytest.raises(FailedPrecondition, match="in use by service shop_db"):
         await swarm.calls.RemoveBackupTarget(RemoveBackupTargetRequest(name="nas"), None)
-    cluster = copy.deepcopy(swarm.store.cluster)
-    cluster.feature_level = 3
-    await swarm.put(cluster)
-    with pytest.raises(FailedPrecondition, match=r"needs flota 0.2.0"):
-        await swarm.create(stack="web")
 
 
 @in_virtual_time

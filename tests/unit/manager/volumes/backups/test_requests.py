@@ -178,7 +178,6 @@ async def test_the_options_of_a_manual_backup_override_the_plan(expected, given)
     no_task=("no task runs", {"after": "x"}),
     contradiction=("live", PAUSE | {"live": True}),
     swapped=("holds another volume", {}, node("a", volume(created_at=5))),
-    part_of_set=("cannot back up logs", {}, BOTH, node("a", "data", "logs")),
 )
 @on_virtual_time
 async def test_a_backup_that_would_be_wrong_fails(expected, given):
@@ -258,7 +257,6 @@ WHOLE, IN_PLACE = {"whole_set": True}, {"whole_set": True, "in_place": True}
     nowhere=("is on no node", IN_PLACE, LOST, node("b", "data")),
     other_node=("is not on that node", IN_PLACE | {"node_id": "b"}),
     ambiguous=("is on a, b", IN_PLACE, home(writers=[]), node("b", "data")),
-    old_node=("needs flota 0.3.0", IN_PLACE, node("a", "data", release="0.2.0")),
     member_elsewhere=("of the set is on b", IN_PLACE, home("b", "logs")),
     member_missing=("of the set is missing", IN_PLACE, home("b", "logs", writers=[])),
     share=("has driver options", IN_PLACE, node("a", volume(options=NFS))),
@@ -334,13 +332,12 @@ async def test_a_restore_prefers_the_mounts_options_and_a_drill_writes_to_no_sha
     node_of_directory=("b", "", "", STATUS),
     away_from_service=("c", "", "", SERVER, task("b", ASSIGNED)),
     named=("c", "c", ""),
-    next_node=("c", "", "a", node("b", release="0.2.0")),
+    next_node=("b", "", "a"),
     unknown=("node z not found", "z", ""),
     excluded=("the restore test could not run: c: it does not fulfil ", "c", "", ON_B, STATUS),
     never_backed_up=("the restore test could not run: b: b fails", "", "b", ON_B),
     no_node=("the restore test of volume data from nas failed: no node could run it", "", "abc", STATUS),
     no_service=("no service mounts", "", "", NO_DB),
-    old_managers=("a restore test needs", "", "", cluster(4)),
     global_service=("a", "", "", backed_up(replicas=None), node("b", "data"), task()),
     one_of_several_volumes=("b", "b", "", backed_up(replicas=2), node("b", "data")),
     five_attempts=("the restore test could not run: a: a fails", "", "abcde", *map(node, "def")),
@@ -532,7 +529,6 @@ async def test_a_backup_does_not_follow_the_home_of_another_volume_of_its_name(e
     plain=(1,),
     share=(0, node("a", volume(options=NFS))),
     other_share=(1, node("a", "data", volume("logs", options=NFS))),
-    old_managers=(0, cluster(3)),
 )
 @on_virtual_time
 async def test_a_restored_volume_gets_a_home_only_if_it_can_move(expected, given):
@@ -569,16 +565,13 @@ async def test_a_restore_in_a_drill_causes_no_backup(expected, given):
     assert bool(leader.store.backup_statuses.get(STATUS.id).unsaved_restore) == expected
 
 
-@cases(earlier_restore=("",), old_managers=("needs", cluster(4)))
 @on_virtual_time
-async def test_an_undo_needs_current_managers_but_not_the_data_of_a_later_restore(expected, given):
+async def test_an_undo_does_not_need_the_data_of_a_later_restore():
     later = home(restore__swaps=[{"name": "data", "kept": "data.replaced-2"}])
-    leader = Leader(node("a", "data", "data.replaced-1"), later, *given)
+    leader = Leader(node("a", "data", "data.replaced-1"), later)
     async with running(InPlaceRestores(leader.jobs, Random(0))):
-        assert says(
-            await refusal_of(leader.calls.UndoRestore(UndoRestoreRequest(name="data.replaced-1"), None)), expected
-        )
-    assert leader.asked_nodes == ("" if expected else "a")
+        await leader.calls.UndoRestore(UndoRestoreRequest(name="data.replaced-1"), None)
+    assert leader.asked_nodes == "a"
 
 
 @on_virtual_time

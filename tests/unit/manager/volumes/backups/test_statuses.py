@@ -101,11 +101,9 @@ def test_a_manual_backup_to_another_target_keeps_the_commands_and_the_set():
         "db", "data", "v{{.Task.Slot}}", spec__backups=[{"to": "nas", "path": path} for path in ("/0", "/1")]
     )
     other = service("web", "logs", spec__backups=[{"to": "nas"}])
-    for release, expected in (("", [("v1", BackupPlan(to="usb"))]), ("0.2.0", [])):
-        store = store_with(NAS, both, other, node("a", "data", "v1", "logs", release=release))
-        assert [
-            (series.volume, series.plan) for series in same_set(on_request(store, "usb", "data", ""), store)
-        ] == expected
+    store = store_with(NAS, both, other, node("a", "data", "v1", "logs"))
+    others = same_set(on_request(store, "usb", "data", ""), store)
+    assert [(series.volume, series.plan) for series in others] == [("v1", BackupPlan(to="usb"))]
 
 
 def test_commands_run_in_a_running_replica_of_the_writer():

@@ -159,7 +159,6 @@ PINNED = service(spec__task__container__image=f"db@{DIGEST}")
     local=(1, DIGEST, PINNED),
     of_registry=(0, "sha256:2", PINNED),
     no_service=(0, DIGEST, NO_DB),
-    old_managers=(0, DIGEST, cluster(4)),
 )
 @on_virtual_time
 async def test_only_the_local_images_of_services_are_saved(restic, expected, given):
@@ -201,13 +200,6 @@ async def test_backups_after_changes_keep_to_the_plans_count_and_displace_no_sch
     leader = Leader(NO_DB)
     made = [(await leader.back_up(cause)).snapshot.id for cause in (Cause.SCHEDULE, Cause.CHANGE, Cause.CHANGE)]
     assert [snapshot.id for snapshot in restic.kept["swarm"]] == [made[0], made[2]]
-
-
-@on_virtual_time
-async def test_a_backup_has_no_history_until_all_managers_keep_one(restic):
-    assert (
-        await Leader(cluster(7), changed(NAS, meta__created_at=5)).back_up(Cause.REQUEST)
-    ).snapshot.branch_count == 0
 
 
 def test_a_manual_backup_of_the_swarm_goes_to_the_named_target():

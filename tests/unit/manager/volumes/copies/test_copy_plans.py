@@ -24,7 +24,6 @@ from tests.unit.manager.volumes.objects import (
     Without,
     cases,
     changed,
-    cluster,
     copy_on,
     ended,
     home,
@@ -71,7 +70,6 @@ def test_each_slot_has_a_group_and_each_volume_one():
     files=("c", node("c", "data.copy")),
     former_home=("c", home(move=move(ARRIVED, source_id="c"))),
     move_target=("c", home(move=move())),
-    old_worker=("c", node("b", description__copies_volumes=False)),
     down=("c", node("b", state=DOWN)),
     holder_briefly_down=("c", ON_C, node("c", state=DOWN, status__since=NOW - 60)),
     holder_gone=("b", ON_C, node("c", state=DOWN, status__since=NOW - 61)),
@@ -257,11 +255,10 @@ def test_copies_share_only_a_cycle_that_each_can_reach(expected, given):
     assert common_serial([MeasureVolumesResponse.Use(**fields) for fields in ({"serial": 9}, *given)]) == expected
 
 
-@cases(current=(True,), old_managers=(False, cluster(7)))
-def test_a_receiver_learns_all_that_protects_its_copy(expected, given):
+def test_a_receiver_learns_all_that_protects_its_copy():
     sender = MeasureVolumesResponse.Use(created="today", labels={"a": "b"}, serial=9)
     promoted = home(id="id", epoch=4, promoted=copy_on("a", 5, epoch=2), copies=[copy_on("c"), copy_on("b", 7)])
-    request = receive_request(promoted, sender, "b", store_with(*given))
-    assert (request.sender == sender, request.created, request.labels) == (expected, "today", {"a": "b"})
+    request = receive_request(promoted, sender, "b")
+    assert (request.sender, request.created, request.labels) == (sender, "today", {"a": "b"})
     assert (request.home_id, request.epoch, request.sender_node_id, request.recorded_serial) == ("id", 4, "a", 7)
     assert (request.promoted_epoch, request.promoted_serial, request.chosen_epoch) == (2, 5, 3)

@@ -61,7 +61,7 @@ class Leader:
 
     def __init__(self, *objects, **measured):
         self.store, self.measured = store_with(service("db", MOUNT), *objects), measured
-        self.nodes = CalledNodes(self, self.store)
+        self.nodes = CalledNodes(self)
         self.copies = Copies(self.store, CLOCK, self.nodes, Random(0))
         self.service = VolumeCopies(self.store, CLOCK, self.copies)
         self.cycles, self.requests, self.receivers, self.renames = [], [], [], []
@@ -418,8 +418,6 @@ KNOWN = home(later_states=[copy_on("b", 3)])
     truncated_report=([9], 8, node("b", volume("data.copy", created_at=None))),
     other_home=([], 8, home("b", id="other")),
     given_up=([], 8, home(chosen_epoch=2)),
-    old_managers=([], 8, cluster(7)),
-    old_node=([], 8, node("b", "data.copy", release="0.5.0")),
     moving=([], 8, home(move=move())),
     restoring=([], 8, home(restore__active=True)),
     home_down=([3], 9, KNOWN, A_DOWN),

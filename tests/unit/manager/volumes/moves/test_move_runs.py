@@ -87,7 +87,9 @@ class Leader:
         return changed(answer, **self.measured.get(node_id, {}))
 
     async def check_task(self, target, checked):
-        raise FailedPrecondition("no such path")
+        # Only a node with the volume `conf` has the paths that tasks need.
+        if all(volume.name != "conf" for volume in target.description.volumes):
+            raise FailedPrecondition("no such path")
 
     async def fetch_image(self, node_id, future):
         self._called(f"image on {node_id}")
@@ -177,7 +179,6 @@ COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "f
     memory_promised=("b: db.1: ", {}, task(of=BIG), ONE_GIB, BIG_WEB, COMING),
     other_move_does_not_fit=("", {}, BIG_WEB, COMING),
     path=("db.1: no such path", {}, service("db", "data", "/srv")),
-    path_on_old_node=("", {}, service("db", "data", "/srv"), node("b", release="0.2.0")),
     device=("a path on a", {}, service("db", "data", "conf,volume-opt=device=/srv"), CONF_ON_A),
     left_behind=("also needs volume conf", {}, WITH_CONF, CONF_ON_A),
     on_both=("", {}, WITH_CONF, CONF_ON_A, node("b", "conf")),
@@ -215,7 +216,7 @@ COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "f
         {},
         service("db", "data", "conf,volume-opt=device=/srv"),
         CONF_ON_A,
-        node("b", "conf", release="0.2.0"),
+        node("b", "conf"),
     ),
     declared_share=("", {}, service("db", "data", "conf,ro,volume-opt=type=nfs"), CONF_ON_A),
     recorded_copy_is_gone=("", {}, home(copies=[copy_on("b")])),
@@ -253,7 +254,6 @@ UNUSED_TWICE = NO_HOME, NO_DB, node("c", "data")
 
 @cases(
     too_slow=("at least 64k", {"bytes_per_second": 1}),
-    old_managers=("moving a volume needs", {}, cluster(3)),
     unknown=("no such volume: logs", {"name": "logs"}),
     wrong_source=("no such volume on c", {"from_node": "c"}),
     no_home=("has no home", {}, NO_HOME),

@@ -30,7 +30,6 @@ from tests.unit.manager.volumes.objects import (
     Without,
     cases,
     changed,
-    cluster,
     copy_on,
     ended,
     home,
@@ -129,7 +128,7 @@ def test_no_task_stops_before_the_target_has_caught_up_and_the_service_can_spare
     scaled_to_zero=("FINISH", GAVE_UP, service(replicas=0)),
     service_removed=("FINISH", GAVE_UP, NO_DB),
     did_not_run_before=("FINISH", task(""), arrived(stopped=[])),
-    old_managers=("WAIT db.1 to start for 60 s", task(""), arrived(stopped=[], stopped_at=NOW)),
+    stored_without_slots=("WAIT db.1 to start for 60 s", task(""), arrived(stopped=[], stopped_at=NOW)),
     target_down=("GO_BACK b went down before db.1 was ready", task(""), node("b", state=DOWN)),
     target_removed=("GO_BACK b was lost", NO_NODE_B),
     promoted=("GO_BACK b was lost", changed(arrived(), node_id="c")),
@@ -274,7 +273,6 @@ def test_no_move_begins_for_a_home_that_has_changed(expected, given):
     running=((True, 1), task()),
     starting=((False, 0), task("a", STARTING)),
     returning=((False, 0), task(), moving(returning=True)),
-    old_managers=((True, 0), task(), cluster(4)),
     again=((True, 1), task(), moving(stopped=[SLOT])),
 )
 def test_a_stop_records_the_slots_that_ran_and_replaces_their_tasks(expected, given):
@@ -351,7 +349,6 @@ def stranded(why):
     source_outdated=(stranded("busy"), "busy", GAVE_UP),
     source_down=(stranded("a is down"), "", GAVE_UP, node("a", state=DOWN)),
     source_paused=(stranded("a is paused"), "", GAVE_UP, node("a", **PAUSED)),
-    old_managers=(stranded("not all managers are upgraded"), "", GAVE_UP, cluster(4)),
 )
 def test_a_move_ends_or_goes_back(expected, given):
     objects = arrived(), node("b", "data"), AGENT, task(of=AGENT), *given[1:]

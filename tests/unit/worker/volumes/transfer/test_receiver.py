@@ -237,21 +237,19 @@ def test_only_the_expected_sender_is_served_and_it_sends_only_differences(copy, 
     assert passes == [(32, 38, 5), (0, 38, 5)]
 
 
-@pytest.mark.parametrize(("hello", "blocks"), [(frames.RESUMES, 12), ("", 32)], ids=["resumes", "0.8.0"])
-def test_a_sender_that_resumes_is_told_of_the_received_blocks(copy, transfer, monkeypatch, hello, blocks):
+def test_a_sender_is_told_of_the_received_blocks(copy, transfer, monkeypatch):
     content = Random(0).randbytes(CHUNK)
     (copy.parent / "source/new").write_bytes(content)
     with pytest.raises(EOFError):
         journal.stage(
             copy, 2, interrupted([Change(frames.CREATE, "new"), Change(frames.DATA, data=content[: 20 * BLOCK])])
         )
-    monkeypatch.setattr(sender, "frames", SimpleNamespace(**vars(frames) | {"RESUMES": hello}))
     # The data is split into small frames on any line.
     monkeypatch.setattr(connection, "NEAR_MS", 0)
     transfer.send(6)
     assert account(copy / "_data") == account(copy.parent / "source")
     assert [(said["sent_bytes"] // BLOCK, said["is_slow_line"]) for said in transfer.said if "done" in said] == [
-        (blocks, True)
+        (12, True)
     ]
     assert not list(copy.glob("journal*"))
 
