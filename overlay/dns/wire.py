@@ -107,6 +107,29 @@ def reply(question: Question, code: int = NOERROR, records: Sequence[bytes] = ()
     return b"".join((header, question.section, *records[:count], extra))
 
 
+def query(name: str, kind: int) -> bytes:
+    """Build a query for a connection of its own, which needs no ID. Raises ValueError."""
+    encoded = encode_name(name.encode("idna").decode())
+    return _HEADER.pack(0, _RD, 1, 0, 0, 0) + encoded + struct.pack("!HH", kind, IN)
+
+
+def addresses(answer: bytes) -> list[str]:
+    """Return the addresses in the A and AAAA records of an answer. Raises ValueError."""
+    found = []
+    try:
+        _, _, questions, answers, _, _ = _HEADER.unpack_from(answer)
+        end = _after_name(answer, 12) + 4 if questions else 12
+        for _ in range(answers):
+            start = _after_name(answer, end) + _FIXED.size
+            kind, _class, _life, size = _FIXED.unpack_from(answer, start - _FIXED.size)
+            end = start + size
+            if kind in (A, AAAA):
+                found.append(str(ipaddress.ip_address(answer[start:end])))
+    except (IndexError, struct.error):
+        raise ValueError("a record without its end") from None
+    return found
+
+
 def response_code(answer: bytes) -> int:
     return answer[3] & 0x0F
 

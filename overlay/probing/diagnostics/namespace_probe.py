@@ -1,9 +1,9 @@
 """Queries the DNS server of the calling thread's namespace, as a task does. Blocking."""
 
-import ipaddress
 import socket
 import time
 
+from flota.overlay.dns import wire
 from flota.overlay.dns.sockets import ADDRESS
 
 # The timeout of each query, in seconds.
@@ -12,15 +12,11 @@ _LIMIT = 3.0
 
 def look_up(name: str) -> tuple[list[str], str]:
     """Resolve a name. Returns its IPv4 and IPv6 addresses, and an error message if the lookup failed."""
-    # Imported lazily: only diagnostics need dnslib, and it would take memory in every worker.
-    from dnslib import DNSError, DNSLabelError, DNSRecord
-
     found: list[str] = []
     try:
-        for kind in ("A", "AAAA"):
-            answer = DNSRecord.parse(_exchange(DNSRecord.question(name, kind).pack()))
-            found += [str(ipaddress.ip_address(str(record.rdata))) for record in answer.rr]
-    except (OSError, ValueError, DNSError, DNSLabelError) as error:
+        for kind in (wire.A, wire.AAAA):
+            found += wire.addresses(_exchange(wire.query(name, kind)))
+    except (OSError, ValueError) as error:
         return [], str(error) or type(error).__name__
     return found, ""
 

@@ -8,7 +8,9 @@ import base64
 import hashlib
 import os
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+
+import msgpack
 
 from flota.v1 import log_drivers
 from flota.worker.logs.shipping.log_config import Order
@@ -18,10 +20,6 @@ from flota.worker.logs.shipping.transports import Stream, trusted
 _SECOND = 1_000_000_000
 _ANSWER_LIMIT = 30.0
 _ANSWER = 4096
-
-
-class EventTime(int):
-    """A time in nanoseconds that is encoded as the protocol's EventTime type."""
 
 
 class Fluentd:
@@ -39,13 +37,13 @@ class Fluentd:
     async def take(self, parts: Sequence[tuple[Order, Sequence[Line]]]) -> None:
         """Raises OSError, TimeoutError."""
         if not self._acknowledges:
-            await self._wire.put([packed([order.tag, self._events(order, lines)]) for order, lines in parts])
+            await self._wire.put([_packed([order.tag, self._events(order, lines)]) for order, lines in parts])
             return
         if self._asked is not parts:
             self._asked, self._taken = parts, 0
         for order, lines in parts[self._taken :]:
             chunk = base64.b64encode(os.urandom(16)).decode()
-            await self._wire.put([packed([order.tag, self._events(order, lines), {"chunk": chunk}])])
+            await self._wire.put([_packed([order.tag, self._events(order, lines), {"chunk": chunk}])])
             reader = await self._wire.reader()
             async with asyncio.timeout(_ANSWER_LIMIT):
                 await _until(reader, chunk.encode())
@@ -59,7 +57,7 @@ class Fluentd:
         about = {"container_id": order.container_id, "container_name": f"/{order.container_name}"}
         return [
             [
-                EventTime(line.time) if self._precise else line.time // _SECOND,
+                _event_time(line.time) if self._precise else line.time // _SECOND,
                 about
                 | {"source": "stderr" if line.error else "stdout", "log": line.text}
                 | order.extra
@@ -95,18 +93,12 @@ def _is_enabled(order: Order, option: str) -> bool:
     return log_drivers.switch(option, order.options.get(option, ""))
 
 
-def packed(value: object) -> bytes:
-    """Encode a value in the subset of MessagePack used here (https://github.com/msgpack/msgpack/blob/master/spec.md)."""
-    if isinstance(value, EventTime):
-        return b"\xd7\x00" + struct.pack(">II", value // _SECOND, value % _SECOND)
-    if isinstance(value, int):
-        return b"\xcf" + struct.pack(">Q", value)
-    if isinstance(value, str | bytes):
-        # Invalid UTF-8 is sent unchanged, as Docker's driver does.
-        text = value.encode() if isinstance(value, str) else value
-        return b"\xdb" + struct.pack(">I", len(text)) + text
-    if isinstance(value, Mapping):
-        parts = (packed(key) + packed(one) for key, one in value.items())
-        return b"\xdf" + struct.pack(">I", len(value)) + b"".join(parts)
-    assert isinstance(value, Sequence)
-    return b"\xdd" + struct.pack(">I", len(value)) + b"".join(map(packed, value))
+def _event_time(nanoseconds: int) -> object:
+    """Return the protocol's extension type EventTime."""
+    return msgpack.ExtType(0, struct.pack(">II", *divmod(nanoseconds, _SECOND)))
+
+
+def _packed(message: object) -> bytes:
+    # Lines are sent as strings, even with invalid UTF-8, as Docker's driver does.
+    data: bytes = msgpack.packb(message, use_bin_type=False)
+    return data

@@ -84,3 +84,14 @@ def test_an_answer_is_cached_for_its_shortest_ttl_unless_it_is_an_error(has_addr
     for damaged in (data[:-1], data.replace(b"web", b"www"), data[:5] + b"\2" + data[6:]):
         with pytest.raises(ValueError, match=r"another question|without its end"):
             wire.times(damaged, asked)
+
+
+def test_the_addresses_of_an_answer_are_read_without_its_other_records() -> None:
+    answer = DNSRecord.parse(wire.query("web.example", wire.A)).reply()
+    assert str(answer.q.qname) == "web.example."
+    answer.add_answer(*RR.fromZone("web.example. 5 CNAME a.\na. 5 A 10.0.0.1\na. 5 AAAA fd00::1"))
+    data = bytes(answer.pack())
+    assert wire.addresses(data) == ["10.0.0.1", "fd00::1"]
+    for length in (5, 20, len(data) - 1):
+        with pytest.raises(ValueError, match=r"without its end|address"):
+            wire.addresses(data[:length])

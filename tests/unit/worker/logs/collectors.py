@@ -16,6 +16,8 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
+import msgpack
+
 from tests.addresses import free_address
 
 
@@ -218,45 +220,22 @@ class Fluentd(Streams):
     """Fluentd's Forward protocol. It acknowledges messages that have the `chunk` option."""
 
     def cut(self, data: bytes, answer: Callable[[bytes], None]) -> bytes:
-        while data:
-            try:
-                # Slices of bytes would copy the rest of the message for each value.
-                message, rest = unpacked(memoryview(data))
-            except (IndexError, struct.error):
-                return data
-            data = bytes(rest)
+        unpacker = msgpack.Unpacker(ext_hook=_event_time, unicode_errors="replace")
+        unpacker.feed(data)
+        end = 0
+        for message in unpacker:
+            end = unpacker.tell()
             tag, entries, *options = message
             self.take(*((tag, moment, record) for moment, record in entries))
             if options and "chunk" in options[0]:
-                chunk = options[0]["chunk"].encode()
-                answer(b"\x81\xa3ack" + bytes((0xA0 | len(chunk),)) + chunk if len(chunk) < 32 else b"")
-        return data
+                answer(msgpack.packb({"ack": options[0]["chunk"]}))
+        return data[end:]
 
 
-def unpacked(data: memoryview) -> tuple[Any, memoryview]:
-    """Decode one MessagePack value. Return it and the remaining bytes.
-
-    Raise IndexError or struct.error if the value is incomplete.
-    """
-    kind, rest = data[0], data[1:]
-    if kind == 0xDB:
-        (length,) = struct.unpack(">I", rest[:4])
-        if len(rest) < 4 + length:
-            raise IndexError
-        return str(rest[4 : 4 + length], errors="replace"), rest[4 + length :]
-    if kind == 0xCF:
-        return struct.unpack(">Q", rest[:8])[0], rest[8:]
-    if kind == 0xD7 and rest[0] == 0:
-        seconds, nanoseconds = struct.unpack(">II", rest[1:9])
-        return seconds + nanoseconds / 1e9, rest[9:]
-    assert kind in (0xDD, 0xDF), hex(kind)
-    (count,) = struct.unpack(">I", rest[:4])
-    rest = rest[4:]
-    values = []
-    for _ in range(count * (2 if kind == 0xDF else 1)):
-        value, rest = unpacked(rest)
-        values.append(value)
-    return (dict(zip(values[::2], values[1::2], strict=True)) if kind == 0xDF else values), rest
+def _event_time(kind: int, data: bytes) -> float:
+    assert kind == 0
+    seconds, nanoseconds = struct.unpack(">II", data)
+    return float(seconds + nanoseconds / 1e9)
 
 
 def _loki_lines(path: str, streams: list[Any]) -> Iterator[tuple[Any, Any, str]]:
