@@ -73,8 +73,8 @@ def policy_warnings(spec: ServiceSpec, services: Iterable[Service], nodes: Itera
         yield from _bypasses(spec, nodes)
     if any(port.allow and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in first_ports(spec.endpoint)):
         up = (node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN)
-        if old := sorted(one.description.hostname for one in up if not one.description.enforces_policy):
-            yield f"ports with allow= are closed on {', '.join(old)}: upgrade flota there, or see `flota doctor` there"
+        if names := sorted(one.description.hostname for one in up if not one.description.enforces_policy):
+            yield f"ports with allow= are closed on {', '.join(names)}: see `flota doctor` there"
 
 
 def _bypasses(spec: ServiceSpec, nodes: Collection[Node]) -> Iterator[str]:

@@ -41,18 +41,16 @@ class Cut(NamedTuple):
         """The problem text for users."""
         names = sorted(map(node_name, self.others))
         more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
-        lack = "has no WireGuard" if self.node.description.HasField("reach") else "runs a flota without tunnels"
         return (
-            f"{node_name(self.node)} {lack}, and tunnels are required: plain networks and published ports carry "
-            f"nothing between it and {', '.join(names[:_MAX_NAMED])}{more}"
+            f"{node_name(self.node)} has no WireGuard, and tunnels are required: plain networks and published ports "
+            f"carry nothing between it and {', '.join(names[:_MAX_NAMED])}{more}"
         )
 
     @property
     def remedy(self) -> str:
         """The suggested fix for users."""
-        mend = "install wireguard-tools and wireguard-go there, and restart flota"
         return (
-            f"{mend if self.node.description.HasField('reach') else 'upgrade flota there'}; "
+            "install wireguard-tools and wireguard-go there, and restart flota; "
             "or let it send in the clear: flota swarm update --node-tunnels optional"
         )
 

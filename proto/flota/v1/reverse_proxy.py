@@ -34,8 +34,8 @@ LARGEST_PAGE, MAX_HEADER_BYTES = 60 << 10, 16 << 10
 MAX_FORWARDED, MAX_MATCHES = 8, 10
 # The protocols of routes that are chosen by the TLS server name.
 BY_SERVER_NAME = (HttpRoute.PROTOCOL_TCP, HttpRoute.PROTOCOL_PASSTHROUGH)
-# Releases before level 4 ignore routers and `auth`, and would serve such a route to everybody. Such a route therefore
-# has this network, which contains no client, in `allowed`. Later releases skip it.
+# Stored routes with a router or `auth` have this network, which contains no client, in `allowed`. Readers skip it.
+# New routes get it too, because a changed spec would make an unchanged file update its services.
 LATCH = "0.0.0.0/32"
 # The display name of a route with `auth_only`.
 AUTH_ONLY = "@auth"

@@ -1534,7 +1534,7 @@ class ApplyStackRequest(_message.Message):
     source: _builtins.str
     """For the history: where the spec came from."""
     plan_digest: _builtins.str
-    """If set, the deploy is refused unless its plan has this digest (flota.stacks.plan.Plan.digest)."""
+    """If set, the deploy is refused unless its plan has this digest (flota.stacks.plan.DeployPlan.digest)."""
     @_builtins.property
     def input(self) -> Global___DeployInput:
         """Must have `spec` set."""

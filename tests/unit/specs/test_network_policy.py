@@ -131,7 +131,7 @@ def test_warnings_name_useless_entries_and_nodes_that_keep_a_port_closed():
     assert list(policy_warnings(db, services, [OLD, NEW])) == [
         "allow_from 'apj' matches no service",
         "allow_from 'far' matches no service that shares a network with db",
-        "ports with allow= are closed on w1: upgrade flota there, or see `flota doctor` there",
+        "ports with allow= are closed on w1: see `flota doctor` there",
     ]
 
 

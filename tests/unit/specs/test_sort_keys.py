@@ -41,7 +41,7 @@ def test_the_later_config_defines_a_middleware():
 def test_the_earlier_node_keeps_its_mac():
     macs = NodeMacs()
     for id, meta, address in (("old", EARLIER, "fd00::5"), ("new", LATER, "fd00:0:0:4::1")):
-        macs.set_node(Node(id=id, meta=meta, description={"engine": {"version": "0.3.0"}}), address)
+        macs.set_node(Node(id=id, meta=meta), address)
     assert macs.suffix_of("old") == 0 != macs.suffix_of("new")
 
 

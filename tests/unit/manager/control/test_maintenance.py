@@ -50,8 +50,6 @@ async def crash(swarm, seconds, ended_ago):
 @pytest.fixture(autouse=True)
 async def _two_nodes(swarm):
     await swarm.cluster.add_node("w1")
-    for name in ("m1", "w1"):
-        await change(swarm, swarm.cluster.node(name), "description { engine { version: '0.8.0' } }")
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Generated secrets and secrets in environment variables: validation and required feature level."""
+"""Generated secrets and secrets in environment variables, and their validation."""
 
 import re
 

@@ -37,7 +37,7 @@ class SlowNode:
 @pytest.mark.parametrize(
     ("counts", "advanced_after"),
     [([1, 2, 3], 600), ([1, 1, 1], 200), ([0, 0, 0], None)],
-    ids=["advancing", "stalled", "a worker of 0.8.0"],
+    ids=["advancing", "stalled", "nothing received"],
 )
 @virtual
 async def test_a_prefetch_that_advances_is_recorded(monkeypatch, counts: list[int], advanced_after: int | None) -> None:

@@ -55,9 +55,7 @@ def steps(route: HttpRoute) -> list[str | None]:
         ('PathPrefix("/only")', ["/only"]),
     ],
 )
-def test_each_rule_alternative_becomes_a_route_that_admits_no_client_on_earlier_releases(
-    rule: str, places: list[str]
-) -> None:
+def test_each_rule_alternative_becomes_a_route(rule: str, places: list[str]) -> None:
     routes = labelled(f"{R}r.rule={rule}").spec.routes
     assert [place_of(route) for route in routes] == places
     assert all(route.allowed == [LATCH] for route in routes)
