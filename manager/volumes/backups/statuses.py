@@ -211,7 +211,7 @@ def note_backup(
     Also add to `made` any warning or error that follows from earlier backups.
     """
     _note_size(status, made)
-    if made.check_failed or reason_from_text(made.error) is Reason.REPOSITORY_DAMAGED:
+    if made.check_failed:
         status.damage = made.error
         status.damaged_at.CopyFrom(timestamp(now))
     elif made.fully_checked:

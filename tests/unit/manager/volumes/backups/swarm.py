@@ -70,6 +70,7 @@ class BackupSwarm(ControlPlane):
             snapshot={"id": str(len(self.asked)), "size_bytes": self.size, "scheduled": bool(request.scheduled_by)},
             repository_id=f"id of {request.repository.volume}",
             error=CHECK_FAILED if self.is_damaged and request.check else "",
+            check_failed=self.is_damaged and request.check,
             fully_checked=request.full_check and not self.is_damaged,
             others={other.repository.volume: self._outcome(other) for other in request.others},
         )
