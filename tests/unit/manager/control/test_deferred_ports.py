@@ -54,7 +54,7 @@ async def test_a_rollback_that_starts_the_service_ends_the_deferral_too(cluster,
     for is_stopped, expected in ((True, False), (False, True), (True, True)):
         service = copy.deepcopy(cluster.service("web"))
         service.spec.stopped = is_stopped
-        await swarm.do("", services.restore_service, service.id, service.spec, None)
+        await swarm.do("", partial(services.restore_service, is_by_hand=True), service.id, service.spec, None)
         assert is_published(cluster) == expected
 
 
