@@ -6,6 +6,7 @@ streams. RPC handlers read and change this state between awaits, so they need no
 """
 
 import asyncio
+import copy
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
@@ -45,6 +46,7 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.specs.networks.ip_versions import mismatch_at_join
 from flota.specs.networks.required_tunnels import cuts_at
+from flota.v1 import features
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
 from flota.v1.images_pb2 import HeldImages
 from flota.v1.node_addresses import node_address
@@ -182,7 +184,7 @@ class Term:
             self._presence.end_wait(node_id, began, self._time())
 
     def open_session(self, caller: Caller, request: SessionRequest) -> Session:
-        """Register the caller. Raises NotFound, ResourceExhausted, and the errors of `Clones.check`."""
+        """Register the caller. Raises NotFound, ResourceExhausted, FailedPrecondition, and errors of `Clones.check`."""
         node = self._store.nodes.get(caller.node_id)
         if node is None:
             raise NotFound(f"node {caller.node_id} is not part of this cluster (any longer)")
@@ -190,6 +192,8 @@ class Term:
         machine = Machine.of(request.description)
         address = _address_of(caller, node, request.description)
         self._check_claim(node, machine, address)
+        if features.is_too_old(request.description.engine.version):
+            raise self._refuse_release(node, request.description)
         session, replaced = self._presence.open(node.id, request.session_id, self._time())
         session.machine = machine
         if node.role == NodeRole.NODE_ROLE_MANAGER:
@@ -210,6 +214,20 @@ class Term:
         self._nodes.want(node.id, change)
         REGISTRATIONS.inc()
         return session
+
+    def _refuse_release(self, node: Node, told: NodeDescription) -> FlotaError:
+        """Keep a node that is too old DISCONNECTED while it asks for sessions. Its tasks and volumes then stay."""
+        version, now = told.engine.version, self._clock.now()
+        reason = f"flota {version} is too old for this swarm, which needs {features.OLDEST_RELEASE} or later"
+        if (session := self._presence.refuse(node.id, self._time())) is not None:
+            session.end(FailedPrecondition(reason))
+        description = copy.deepcopy(node.description if node.description.engine.version else told)
+        description.engine.version, description.shutting_down = version, False
+        is_stored = is_restarting(node) and description == node.description
+        if not is_stored or seconds(node.status.back_by) < now + RESTART_TIMEOUT / 2:
+            change = StatusChange(NodeState.NODE_STATE_DISCONNECTED, reason, description, back_by=now + RESTART_TIMEOUT)
+            self._nodes.want(node.id, change)
+        return FailedPrecondition(f"{reason}: run systemctl stop flota-handover flota, and install the swarm's release")
 
     def _check_claim(self, node: Node, machine: Machine, seen: str) -> None:
         is_ready = self._presence.state(node.id) == NodeState.NODE_STATE_READY

@@ -20,9 +20,10 @@ from flota.manager.raft.round_trips import RoundTrips
 from flota.manager.raft.snapshot_transfer import SnapshotInbox, TransferRefused
 from flota.manager.raft.timings import Timings
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import InvalidArgument, PermissionDenied
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from flota.rpc.handler_runner import LARGEST_TAKEN
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.features import OLDEST_LEVEL, OLDEST_RELEASE
 from flota.v1.raft_pb2 import (
     Member,
     MemberTimings,
@@ -124,6 +125,9 @@ class TransportServicer(RaftTransportServicer):
                 if receiver is None:
                     await context.abort(grpc.StatusCode.UNAVAILABLE, "this manager is starting or stopping")
                     return
+                if batch.HasField("sender") and batch.feature_level < OLDEST_LEVEL:
+                    # Not a reply with an error, which would tell the sender that it was removed.
+                    raise FailedPrecondition(f"a manager needs flota {OLDEST_RELEASE} or later in this swarm")
                 if batch.fragment:
                     self._reassemble(fragments, batch)
                 _check_sender(receiver, batch.messages, batch.sender.node_id, sender)

@@ -188,6 +188,12 @@ class Presence:
         node.unanswered_since = None
         self._put(session.node_id, node, now + RESTART_TIMEOUT)
 
+    def refuse(self, node_id: str, now: float) -> Session | None:
+        """Treat a worker that gets no session like one that restarts. Return its former session, if any."""
+        session = self.forget(node_id)
+        self.expect_restart(node_id, RESTART_TIMEOUT, now)
+        return session
+
     def wait_for_reconnects(self, until: float) -> None:
         """Start no replacement tasks before `until` for nodes that may not have found this leader yet."""
         self._told_by = until

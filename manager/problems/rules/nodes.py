@@ -1,7 +1,7 @@
 """Node problems that the managers detect themselves, without a report from the node."""
 
 from flota.base.deadlines import PAUSE_AND_RECONNECT
-from flota.manager.availability import availability, is_overdue
+from flota.manager.availability import availability, is_overdue, is_restarting
 from flota.manager.ca.service import certificate_end
 from flota.manager.clock import seconds
 from flota.manager.problems.model import (
@@ -21,6 +21,7 @@ from flota.specs.node_identity import displaced_data, refused_clone, shared_host
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_expected_back
 from flota.specs.rollout.lifecycle import is_started_and_wanted
+from flota.v1.features import OLDEST_RELEASE, is_too_old
 from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import is_private
 from flota.v1.objects_pb2 import Node
@@ -47,9 +48,10 @@ DISCONNECTED = Code(
     "node",
     WARNING,
     meaning="A node's daemon stopped gracefully over a minute ago. Its containers may still run, but nothing watches "
-    "or restarts them. After five minutes the problem becomes `node-down`. A drained node is not reported.",
+    "or restarts them. After five minutes the problem becomes `node-down`. A drained node is not reported. "
+    "A node also stays disconnected for as long as the leader refuses its release.",
     remedy="Run `systemctl restart flota` on the node. If flota does not start, read `journalctl -u flota`. A manager "
-    "with autolock needs `flota swarm unlock`.",
+    "with autolock needs `flota swarm unlock`. [Upgrade a refused node](upgrades.md#a-refused-node) by hand.",
     short_id=True,
 )
 OFFLINE = Code(
@@ -114,6 +116,11 @@ def down(view: View, node: Node) -> Findings:
         else:
             fix = "start it, and run flota doctor there; if it is gone: " + remove
         yield DOWN.problem(node, text, fix, pending=is_expected_back(node))
+        return
+    if is_restarting(node) and is_too_old(version := node.description.engine.version):
+        text = f"node {name} is refused: it runs flota {version}, and the swarm needs {OLDEST_RELEASE} or later"
+        fix = Fix(f"on {name}: systemctl stop flota-handover flota; then install the swarm's release there")
+        yield DISCONNECTED.problem(node, text, fix)
         return
     if is_overdue(node, view.now):
         services = {

@@ -32,8 +32,8 @@ from flota.v1.port_ranges import first_ports
 from flota.v1.types_pb2 import EndpointSpec
 
 LEVEL = 13
-# The level of the oldest release that may run beside this one. A leader migrates older data to it before anything else.
-OLDEST_LEVEL = 12
+# The oldest release that may run beside this one. A leader migrates older data to its level before anything else.
+OLDEST_RELEASE, OLDEST_COMMIT, OLDEST_LEVEL = "0.10.0", "666d1e6", 12
 # Nodes report the version of their release, not a level.
 _LEVEL_OF_RELEASE = {
     "0.1.": 3, "0.2.": 4, "0.3.": 5, "0.4.": 6, "0.5.": 7, "0.6.": 8, "0.7.": 9, "0.8.": 10, "0.9.": 11,
@@ -156,6 +156,16 @@ def supports(subject: Cluster | Node | None, feature: Feature) -> bool:
     return _level(subject) >= feature.level
 
 
+def level_of(version: str) -> int:
+    """The level of a release. A later release has at least LEVEL."""
+    return next((level for release, level in _LEVEL_OF_RELEASE.items() if version.startswith(release)), LEVEL)
+
+
+def is_too_old(version: str) -> bool:
+    """Whether a release cannot run beside this one."""
+    return level_of(version) < OLDEST_LEVEL
+
+
 def release_of(level: int) -> str:
     """The first release that has the level. Users know releases, not levels."""
     return next((f"{release}0" for release, known in _LEVEL_OF_RELEASE.items() if known >= level), "a later release")
@@ -199,6 +209,5 @@ def _feature_of(field: FieldDescriptor) -> Feature | None:
 
 def _level(subject: Cluster | Node | None) -> int:
     if isinstance(subject, Node):
-        version = subject.description.engine.version
-        return next((level for release, level in _LEVEL_OF_RELEASE.items() if version.startswith(release)), LEVEL)
+        return level_of(subject.description.engine.version)
     return subject.feature_level if subject is not None else 0

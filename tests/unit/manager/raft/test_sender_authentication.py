@@ -9,6 +9,7 @@ import grpc.aio
 import pytest
 
 from flota.rpc.channels import node_channel
+from flota.v1.features import LEVEL
 from flota.v1.raft_pb2 import Member, RaftBatch, RaftMessage, SnapshotChunk
 from flota.v1.raft_pb2_grpc import RaftTransportStub
 from flota.v1.types_pb2 import NodeRole
@@ -24,7 +25,7 @@ async def test_a_manager_cannot_impersonate_another(tmp_path: Path) -> None:
     try:
         message = RaftMessage(type=RaftMessage.TYPE_HEARTBEAT, to=first.node.raft.id, term=1000)
         setattr(message, "from", second.node.raft.id)
-        introduced = RaftBatch(sender=Member(raft_id=77, node_id="m2", address=stranger.address))
+        introduced = RaftBatch(sender=Member(raft_id=77, node_id="m2", address=stranger.address), feature_level=LEVEL)
         async with node_channel(stranger.identity, first.address) as channel:
             stub = RaftTransportStub(channel)
             for call, said in (

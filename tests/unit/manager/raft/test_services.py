@@ -9,6 +9,7 @@ from flota.manager.raft.membership_service import MembershipServicer
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from flota.v1.error_reasons import Reason, reason_from_text
+from flota.v1.features import OLDEST_LEVEL
 from flota.v1.raft_pb2 import (
     Member,
     MemberTimings,
@@ -54,15 +55,25 @@ async def test_a_stream_carries_its_senders_level_timings_and_disk_errors(first,
     sender = Member(raft_id=PEER, node_id="m2")
     misdirected = message(type=RaftMessage.TYPE_HEARTBEAT, to=5, term=1000)
     call = stub.Stream()
-    await call.write(RaftBatch(messages=[misdirected], sender=sender, feature_level=7, timings=slow, trouble="EIO"))
+    await call.write(
+        RaftBatch(messages=[misdirected], sender=sender, feature_level=OLDEST_LEVEL, timings=slow, trouble="EIO")
+    )
     await eventually(lambda: transport.problem_of(PEER) == "EIO")
     assert transport.last_contact(PEER) == float("-inf")
     await call.write(RaftBatch())
     await eventually(lambda: not transport.problem_of(PEER))
     assert transport.last_contact(PEER) > 0
-    assert (transport.timings_of(PEER), transport.servicer.levels[PEER]) == (slow, 7)
+    assert (transport.timings_of(PEER), transport.servicer.levels[PEER]) == (slow, OLDEST_LEVEL)
     assert first.node.raft.term < 1000
     assert transport.addresses() == []
+
+
+async def test_a_manager_that_is_too_old_is_not_heard_and_not_told_that_it_was_removed(first, stub):
+    heartbeat = message(type=RaftMessage.TYPE_HEARTBEAT, to=first.node.raft.id, term=1000)
+    call = stub.Stream()
+    await call.write(RaftBatch(messages=[heartbeat], sender=Member(raft_id=PEER, node_id="m2"), feature_level=11))
+    assert "a manager needs flota 0.10.0 or later" in await call.details()
+    assert first.node.raft.term < 1000
 
 
 async def test_a_stream_belongs_to_one_member(stub):

@@ -12,6 +12,7 @@ from flota.manager.raft.interface import RaftConfig
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.features import LEVEL
 from flota.v1.raft_pb2 import (
     ConfState,
     Entry,
@@ -330,7 +331,8 @@ async def test_a_members_reports_hold_until_it_connects_with_others(driver):
     await deliver(servicer, RaftBatch(messages=hello, history=conflicting, timings={"lag_ms": 50}), RaftBatch())
     assert (node.members[1].diverged, servicer.heard) == (True, {})
     sender = Member(raft_id=2, node_id="m2", address="moved")
-    await deliver(servicer, RaftBatch(messages=hello, sender=sender, timings={}), RaftBatch(trouble="EIO"))
+    first = RaftBatch(messages=hello, sender=sender, feature_level=LEVEL, timings={})
+    await deliver(servicer, first, RaftBatch(trouble="EIO"))
     assert (node.members[1].diverged, servicer.heard, servicer.timings, servicer.problems) == (
         False,
         {2: now()},
@@ -365,9 +367,9 @@ async def test_a_slow_stream_frees_only_the_space_of_the_messages_that_it_took(d
 async def test_a_later_batch_keeps_the_reports_of_the_first(driver):
     await driver.start()
     servicer, sender = driver.peers.servicer, configuration().members[1]
-    first = RaftBatch(messages=[message(2, "UNSPECIFIED")], sender=sender, feature_level=7, timings={"lag_ms": 50})
+    first = RaftBatch(messages=[message(2, "UNSPECIFIED")], sender=sender, feature_level=LEVEL, timings={"lag_ms": 50})
     await deliver(servicer, first, RaftBatch())
-    assert (servicer.levels, driver.peers.timings_of(2).lag_ms) == ({2: 7}, 50)
+    assert (servicer.levels, driver.peers.timings_of(2).lag_ms) == ({2: LEVEL}, 50)
 
 
 @driven
