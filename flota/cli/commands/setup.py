@@ -15,6 +15,8 @@ from flota.client.lines import multiline
 
 # The Debian package's prefix. With that package, dpkg manages the units and kernel parameters.
 _PACKAGED = Path("/usr/lib/flota")
+# Exists while this machine is in a swarm.
+_NODE_RECORD = Path("/var/lib/flota/node.json")
 
 
 @click.command(
@@ -107,6 +109,7 @@ def _set_up_units(remove: bool) -> None:
         ) from None
     if missing:
         raise _failure(f"Debian packages are missing: apt install {' '.join(missing)}", hint)
+    _refuse_old_daemon(program)
     written = installation.place(program)
     for path in written:
         echo(f"wrote {path}")
@@ -120,6 +123,24 @@ def _set_up_units(remove: bool) -> None:
     _systemctl("restart", "flota.service")
     _systemctl("start", *units)
     echo("The daemon runs. Begin a swarm with flota swarm init, or join one with flota swarm join.")
+
+
+def _refuse_old_daemon(program: Path) -> None:
+    """Refuse to replace a running daemon whose swarm this release may not be able to run in."""
+    from flota.cli.machine import installation
+    from flota.client.session import DEFAULT_HOST
+    from flota.v1.features import OLDEST_COMMIT, OLDEST_RELEASE, is_too_old
+
+    status, running = installation.run([str(program), "-H", DEFAULT_HOST, "version", "--format={{.Server.Version}}"])
+    if not status and is_too_old(running) and _NODE_RECORD.exists():
+        lines = [
+            f"nothing was changed: this release cannot run beside this node's {running.strip()}",
+            f"Install {OLDEST_RELEASE} (commit {OLDEST_COMMIT}) on all nodes first, and run its flota setup.",
+            "Or upgrade all nodes at once, with an outage. Stop every node, managers first, and repeat this command.",
+            f"If the other nodes run {OLDEST_RELEASE} or later already, stop only this one.",
+            "  systemctl stop flota-handover flota",
+        ]
+        raise CommandFailed(multiline(lines))
 
 
 def _failure(message: str, hint: str) -> CommandFailed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
@@ -43,8 +44,8 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
     examples=[
         "flota upgrade --check          # which node runs what, and what would happen",
         "flota upgrade                  # to this command's release, or a newer one of the nodes' package sources",
-        "flota upgrade --package flota_0.2.1_amd64.deb   # to a file; needs no repository",
-        "flota upgrade --to 0.2.0       # to that version, even an older one",
+        "flota upgrade --package flota_0.11.0_amd64.deb   # to a file; needs no repository",
+        "flota upgrade --to 0.10.0      # to that version, even an older one",
     ],
 )
 @click.option(
@@ -101,11 +102,12 @@ async def upgrade(
     manager has caught up and all services have their tasks. It stops at the first node that fails, and explains how to
     roll back.
 
+    A swarm before 0.10.0 is refused, with the commands that upgrade it.
+
     Finally it lists the protections that the swarm has not enabled yet.
     """
     import asyncio
 
-    from flota.cli.upgrade.failovers import warn_of_failovers
     from flota.cli.upgrade.packages import read_files
     from flota.cli.upgrade.protections import print_missing_protections
     from flota.cli.upgrade.run import RealSwarm
@@ -116,9 +118,8 @@ async def upgrade(
     packages = [file.package for file in given.values()]
     swarm = RealSwarm(session)
     snapshot = await swarm.survey(offers=not packages)
-    target = await asyncio.to_thread(choose, snapshot, version, packages)
+    target = await asyncio.to_thread(choose, snapshot, version, packages, _swarm_flags())
     _refuse_other_builds(snapshot, packages)
-    await warn_of_failovers(session, snapshot, target.due)
     if check:
         _print_check(snapshot, target, form)
         return
@@ -148,6 +149,13 @@ def _check_options(session: Session, check: bool, version: str, files: Sequence[
             "an upgrade begins with a backup, which has the root key and is not for users with a certificate: run it "
             "on a manager, or over SSH (flota -H ssh://MANAGER upgrade)"
         )
+
+
+def _swarm_flags() -> str:
+    """Return the flags with which the user has selected the swarm, each after a space."""
+    settings = click.get_current_context().find_root().obj
+    given = {"--host": settings.host, "--context": settings.context}
+    return "".join(f" {flag} {shlex.quote(value)}" for flag, value in given.items() if value)
 
 
 def _warn_of_left_out(snapshot: Snapshot, target: Target) -> int:

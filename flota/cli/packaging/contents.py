@@ -20,6 +20,7 @@ from flota.cli.main import root
 from flota.cli.packaging.archive import File, Link, write_deb
 from flota.cli.packaging.libraries import PROCESSORS, PYTHONS, fetch_libraries, files_below
 from flota.cli.packaging.sources import own_sources
+from flota.v1.features import OLDEST_COMMIT, OLDEST_RELEASE
 from flota.v1.upgrades_pb2 import Package
 
 _DEBIAN = Path(__file__).with_name("debian")
@@ -109,9 +110,11 @@ def _control(version: str, architecture: str, data: Mapping[str, File | Link]) -
         "packages": ", ".join([*installation.PACKAGE_EXTRAS, *installation.needed_packages()]),
     }
     control = {"control": File((_DEBIAN / "control").read_text().format(**fields).encode())}
+    values = {**fields, "interpreters": " ".join(interpreters)}
+    values |= {"oldest_release": OLDEST_RELEASE, "oldest_commit": OLDEST_COMMIT}
     for name in ("preinst", "postinst", "prerm", "postrm"):
-        script = (_DEBIAN / name).read_text().replace("@version@", version)
-        control[name] = File(script.replace("@interpreters@", " ".join(interpreters)).encode(), is_executable=True)
+        script = re.sub(r"@(\w+)@", lambda found: str(values[found[1]]), (_DEBIAN / name).read_text())
+        control[name] = File(script.encode(), is_executable=True)
     triggers = (f"interest-noawait /usr/bin/{name}\n" for name in ("python3", *interpreters))
     control["triggers"] = File("".join(triggers).encode())
     return control

@@ -1,6 +1,8 @@
 """Identifies the sources of this command, and orders them against those of another build. All functions block."""
 
 import hashlib
+import json
+from importlib.metadata import distribution
 from pathlib import Path
 
 from flota.base import blocking_programs
@@ -39,6 +41,14 @@ def lack_changes_of(own: PackageSources, other: PackageSources) -> bool:
         if not ancestor and _git("rev-parse", "--is-shallow-repository") == "false":
             return True
     return own.changed_at < other.changed_at
+
+
+def repository_with(commit: str) -> str:
+    """Return the clone or URL that this command comes from, if git can fetch `commit` there; else ""."""
+    if _git("cat-file", "-t", commit):
+        return str(FLOTA.parent)
+    origin = json.loads(distribution("flota").read_text("direct_url.json") or "{}")
+    return str(origin["url"]) if "vcs_info" in origin else _git("remote", "get-url", "origin")
 
 
 def _git(*arguments: str) -> str:

@@ -16,6 +16,7 @@ from enum import Enum
 
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_expected_back
+from flota.v1.features import LEVEL, is_too_old
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
@@ -38,6 +39,7 @@ class Snapshot:
     services: Mapping[str, tuple[int, int]] = field(default_factory=dict)
     # Autolock: managers need the unlock key after each start.
     autolock: bool = False
+    feature_level: int = LEVEL
     # The error, if the snapshot is empty because no manager responded.
     error: str = ""
 
@@ -85,13 +87,13 @@ def offered(releases: Iterable[NodeRelease]) -> list[str]:
 
 def hindrance(node: Node, release: NodeRelease | None, target: str, packages: Sequence[Package] = ()) -> str:
     """Return why a node cannot be upgraded, or "" if it can or need not be. `packages` are the user's files."""
+    if node.status.state == NodeState.NODE_STATE_DISCONNECTED and is_too_old(node.description.engine.version):
+        return f"it is disconnected, with flota {node.description.engine.version}: see flota status"
     if release is None:
         return f"it is {_state(node)}"
     if release.error:
         return release.error
     if packages and target != release.running:
-        if not release.architecture:
-            return "its flota is too old to take a package file: copy the file there, and run apt install ./FILE"
         if all(package.architecture != release.architecture for package in packages):
             return f"it needs a package for {release.architecture}: give --package once for each architecture"
         return ""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Protocol
 
 import grpc
@@ -67,9 +68,8 @@ class RealSwarm:
         answer = await self._session.control.GetCluster(GetClusterRequest())
         self._autolock = answer.cluster.spec.encryption.auto_lock_managers
         request = CheckReleasesRequest(offers=offers)
-        return await self._snapshot(
-            {release.node_id: release async for release in self._session.upgrades.CheckReleases(request)}
-        )
+        releases = {release.node_id: release async for release in self._session.upgrades.CheckReleases(request)}
+        return replace(await self._snapshot(releases), feature_level=answer.cluster.feature_level)
 
     async def poll(self, node_id: str) -> Snapshot:
         try:

@@ -15,6 +15,7 @@ from flota.cli.packaging import sources
 from flota.cli.packaging.libraries import PROCESSORS
 from flota.cli.packaging.versions import build_version, is_build_of, is_newer, own_version, release_of
 from flota.cli.upgrade.plan import Snapshot, hindrance, in_order, is_done, name_of, offered
+from flota.cli.upgrade.release_gap import gap_to
 from flota.v1.objects_pb2 import Node
 from flota.v1.upgrades_pb2 import NodeRelease, Package, PackageSources
 
@@ -35,8 +36,18 @@ class Target:
     refusal: str = ""
 
 
-def choose(snapshot: Snapshot, asked: str, packages: Sequence[Package]) -> Target:
-    """Return the target for the version of --to, the files of --package, or neither. Raises CommandFailed."""
+def choose(snapshot: Snapshot, asked: str, packages: Sequence[Package], flags: str) -> Target:
+    """Return the target for the version of --to, the files of --package, or neither. Raises CommandFailed.
+
+    `flags` select the swarm in the commands that a refusal prints.
+    """
+    target = _wanted(snapshot, asked, packages)
+    if target.version and (gap := gap_to(target.version, snapshot, flags)):
+        return Target(target.version, [], set(), dict.fromkeys(target.hindrances, gap.summary), gap.refusal)
+    return target
+
+
+def _wanted(snapshot: Snapshot, asked: str, packages: Sequence[Package]) -> Target:
     if packages:
         return _target(snapshot, packages[0].version, set(), packages)
     own = sources.own_sources()

@@ -234,13 +234,11 @@ def test_a_downgrade_reinstalls_a_node_with_an_unfinished_upgrade(swarm: Daemon,
 
 
 def test_nodes_that_cannot_install_the_package_file_are_reported(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
-    for name in ("w1", "w2"):
-        swarm.run(swarm.cluster.add_node(name))
-    swarm.upgrades.architectures = {"w1": "arm64", "w2": ""}
+    swarm.run(swarm.cluster.add_node("w1"))
+    swarm.upgrades.architectures = {"w1": "arm64"}
     check = ("upgrade", "--check", "--format", "{{.Due}}", "--package", str(deb(tmp_path / "a.deb", "3.0")))
-    needs, old, gets = flota(*check).lines
+    needs, gets = flota(*check).lines
     assert needs.startswith("it needs a package for arm64")
-    assert old.startswith("its flota is too old to take a package file")
     assert gets == "gets 3.0"
     assert flota(*check, "--package", str(deb(tmp_path / "b.deb", "3.0", "arm64"))).lines[0] == "gets 3.0"
     for more in (("--package", str(deb(tmp_path / "c.deb", "4.0", "arm64"))), ("--to", "3.0"), ("--package", "none")):

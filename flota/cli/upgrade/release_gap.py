@@ -1,0 +1,67 @@
+"""Refuses an upgrade that would run this release beside one that is not its neighbour (docs/reference/upgrades.md)."""
+
+import shlex
+from typing import NamedTuple
+
+from flota.cli.packaging import sources
+from flota.cli.upgrade.plan import Snapshot, in_order, name_of
+from flota.client.lines import multiline
+from flota.v1.features import OLDEST_COMMIT, OLDEST_LEVEL, OLDEST_RELEASE, is_too_old, level_of
+from flota.v1.types_pb2 import NodeState
+
+
+class Gap(NamedTuple):
+    """Why the swarm cannot go to a version in one step: in a few words, and with the commands that lead there."""
+
+    summary: str
+    refusal: str
+
+
+def gap_to(version: str, snapshot: Snapshot, flags: str) -> Gap | None:
+    """Return what rules out a rolling upgrade to `version`. `flags` select the swarm in a command. Blocks."""
+    # An absent node stops no upgrade. If it returns with an old release, the new leader refuses it.
+    present = (node for node in in_order(snapshot.nodes) if node.status.state == NodeState.NODE_STATE_READY)
+    running = [(name_of(node), node.description.engine.version) for node in present]
+    if is_too_old(version):
+        if all(level_of(release) <= OLDEST_LEVEL for _, release in running):
+            return None
+        summary = f"flota {version} cannot run beside the swarm's release"
+        return Gap(summary, f"{summary}; the oldest that can is {OLDEST_RELEASE}")
+    if level_of(version) == OLDEST_LEVEL:
+        return None
+    if old := [f"{name} ({release})" for name, release in running if is_too_old(release)]:
+        return Gap(f"the swarm needs flota {OLDEST_RELEASE} first", _both_ways(version, old, snapshot, flags))
+    if snapshot.feature_level < OLDEST_LEVEL:
+        summary = f"the upgrade to {OLDEST_RELEASE} has not taken effect yet"
+        return Gap(summary, f"{summary}: try again when all managers have run it, and been reachable, for ten minutes")
+    return None
+
+
+def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> str:
+    def all_have(wanted: str) -> bool:
+        releases = [release for release in snapshot.releases.values() if not release.error]
+        return bool(releases) and all(wanted in (one.running, *one.available) for one in releases)
+
+    upgrade = f"flota{flags} upgrade --to {OLDEST_RELEASE}"
+    if all_have(OLDEST_RELEASE):
+        step = [upgrade]
+    else:
+        folder, origin = f"flota-{OLDEST_RELEASE}", shlex.quote(sources.repository_with(OLDEST_COMMIT) or "FLOTA_URL")
+        step = [
+            f"git clone {origin} {folder}",
+            f"git -C {folder} checkout {OLDEST_COMMIT}",
+            f"{folder}/tools/{upgrade}",
+        ]
+    file = f"./flota_{version}_$(dpkg --print-architecture).deb    # a copy of your package, or of that of make deb"
+    is_offered = all(release.offered == version for release in snapshot.releases.values() if not release.error)
+    return multiline(
+        [
+            f"nothing was changed: flota {version} cannot run beside {', '.join(old)}",
+            f"Upgrade to {OLDEST_RELEASE} first, wait ten minutes, and repeat this command:",
+            *(f"  {command}" for command in step),
+            "Or upgrade all nodes at once, with an outage. Stop every node, managers first:",
+            "  systemctl stop flota-handover flota",
+            "Then install the package on every node:",
+            f"  apt install {f'flota={version}' if is_offered else file}",
+        ]
+    )
