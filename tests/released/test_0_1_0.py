@@ -1,7 +1,6 @@
-"""The state of release 0.1.0 loads completely, and its daemons run beside current ones. README.md lists the state."""
+"""The state of release 0.1.0 loads completely. README.md lists the state."""
 
 import json
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,9 +14,6 @@ from tests.released import disks
 from tests.released.checks import (
     DOCKER,
     EVERYWHERE,
-    Visitor,
-    containers,
-    roll,
     routed,
     rows,
     services,
@@ -94,22 +90,6 @@ def test_status_names_the_protection_that_is_off(upgraded: Lab) -> None:
     assert (problem["Code"], problem["What"].rpartition(": ")[2]) == ("protection-volumes", "shop_page")
     # This swarm's feature level has not risen yet, and the fix says so.
     assert problem["Advice"].endswith("is upgraded: flota swarm update --volume-on-loss wait")
-
-
-def test_a_manager_downgrades_and_upgrades_without_losing_a_request(upgraded: Lab, tmp_path: Path) -> None:
-    old = disks.release(tmp_path, "0.1.0")
-    # A busy machine may be slow to start a daemon.
-    upgraded.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "10s")
-    wait_until(lambda: services(upgraded.nodes["m1"])["nap"] == "0/0 (asleep)", "nap sleeps", step=1)
-    wait_until(lambda: sum(map(len, containers(upgraded).values())) == 2, "only site has servers", step=0.5)
-    before = containers(upgraded)
-    with Visitor(upgraded, PAGE) as visitor:
-        roll(upgraded, ["m2"], old)
-        assert rows(upgraded.nodes["m2"], "stack", "history", "-q", "shop") == ["1", "2"]
-        roll(upgraded, ["m2"], Path(sys.prefix))
-    assert visitor.lost == []
-    assert visitor.answered > 10
-    assert containers(upgraded) == before
 
 
 def test_the_releases_backup_is_restored(upgraded: Lab) -> None:

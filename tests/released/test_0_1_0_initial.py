@@ -1,9 +1,7 @@
-"""The initial release's state loads completely, and its daemons run beside current ones. README.md lists the state."""
+"""The initial release's state loads completely. README.md lists the state."""
 
 import json
-import sys
-from collections.abc import Iterator, Sequence
-from pathlib import Path
+from collections.abc import Iterator
 
 import pytest
 
@@ -15,10 +13,7 @@ from tests.released import disks
 from tests.released.checks import (
     DOCKER,
     EVERYWHERE,
-    Visitor,
     configs,
-    containers,
-    roll,
     rows,
     services,
     wait_for_page,
@@ -104,34 +99,6 @@ def test_volumes_and_standalone_containers_are_kept(upgraded: Lab) -> None:
     wait_until(lambda: services(m1).get("web") == "4/4", "web runs", 120, step=0.5)
     assert "0% packet loss" in m2.exec([*DOCKER, "exec", "guest", "ping", "-c", "1", "web"]).stdout
     assert "local1" in m2.exec([*DOCKER, "network", "ls"]).stdout
-
-
-def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
-    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    # A busy machine may be slow to start a daemon.
-    m1.flota("swarm", "update", "--dispatcher-heartbeat", "10s")
-    options = ("--opt", "type=none", "--opt", "device=/srv", "--opt", "o=bind")
-    w1.flota("volume", "create", *options, "made-today")
-    wait_until(lambda: services(m1).get("web") == "4/4", "the page's servers")
-    for name in nodes:
-        # Makes the current flota write the node's index of images.
-        lab.nodes[name].flota("image", "tag", "busybox", f"today:{len(nodes)}")
-    before = containers(lab)
-    with Visitor(lab, "colour = green\n") as visitor:
-        roll(lab, nodes, old)
-        # The old release can read a volume that the current flota has created.
-        assert '"device": "/srv"' in w1.flota("volume", "inspect", "made-today")
-        assert services(m1)["keeper"] == "1/1"
-        roll(lab, nodes, Path(sys.prefix))
-    assert visitor.lost == []
-    assert visitor.answered > 20
-    assert containers(lab) == before
-    w1.flota("volume", "rm", "made-today")
-
-
-@pytest.mark.slow
-def test_all_nodes_downgrade_and_upgrade_without_losing_a_request(upgraded: Lab, tmp_path: Path) -> None:
-    roll_down_and_up(upgraded, ["m2", "m3", "m1", "w1"], disks.release(tmp_path, "0.1.0-initial"))
 
 
 def test_a_locked_manager_unlocks_and_a_backup_restores(locked: Lab) -> None:

@@ -1,9 +1,8 @@
-"""The state that release 0.2.0 stored loads completely, and its daemons run beside the current ones."""
+"""The state that release 0.2.0 stored loads completely."""
 
 import json
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, containers, roll, routed, rows, services
+from tests.released.checks import EVERYWHERE, routed, rows, services
 
 pytestmark = [
     pytest.mark.xdist_group("released-3"),
@@ -75,16 +74,6 @@ def test_the_volume_has_its_data_its_copy_and_a_backup_that_restores(upgraded):
     assert [file.read_text() for file in copies] == [ROW]
     m1.flota("volume", "backup", "restore", "--from", "nas", "--node", "m1", "dbdata", "restored")
     assert (m1.disk / "flota/volumes/restored/_data/row").read_text() == ROW
-
-
-def test_a_manager_and_a_worker_go_back_to_the_release_and_forward_again(upgraded, tmp_path):
-    old = disks.release(tmp_path, "0.2.0")
-    before = containers(upgraded)
-    roll(upgraded, ["m2", "w1"], old)
-    assert rows(upgraded.nodes["m2"], "stack", "history", "-q", "shop") == ["1", "2"]
-    wait_until(lambda: serves_site(upgraded.nodes["w1"]), "the release's worker serves site.lan", step=0.5)
-    roll(upgraded, ["m2", "w1"], Path(sys.prefix))
-    assert containers(upgraded) == before
 
 
 def test_the_swarms_backup_is_restored(upgraded):

@@ -1,6 +1,5 @@
-"""The state of release 0.3.0 loads completely, also on a manager that is downgraded to that release."""
+"""The state of release 0.3.0 loads completely."""
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -8,7 +7,7 @@ import pytest
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services, wait_for_page
+from tests.released.checks import EVERYWHERE, containers, page, rows, services, wait_for_page
 from tests.released.targets import stored_target
 
 pytestmark = [pytest.mark.xdist_group("released-4"), pytest.mark.timeout(600), pytest.mark.needs("root", "restic")]
@@ -78,16 +77,6 @@ def test_the_stack_is_rolled_back_to_its_first_revision(upgraded):
     m1.flota("stack", "rollback", "shop")
     assert {page(node.address) for node in upgraded.nodes.values()} == {"first\n"}
     assert m1.flota("exec", "shop_db", "sh", "-c", "echo $PASSWORD").strip() == row.split()[1]
-
-
-def test_a_manager_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
-    old = disks.release(tmp_path, "0.3.0")
-    disks.give_own_version(tmp_path)
-    before, revisions = containers(upgraded), rows(upgraded.nodes["m1"], "stack", "history", "-q", "shop")
-    roll(upgraded, ["m2"], old)
-    assert rows(upgraded.nodes["m2"], "stack", "history", "-q", "shop") == revisions
-    roll(upgraded, ["m2"], Path(sys.prefix))
-    assert containers(upgraded) == before
 
 
 def test_the_swarms_backup_is_restored(upgraded):

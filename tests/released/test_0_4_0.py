@@ -1,14 +1,11 @@
-"""The state of release 0.4.0 loads completely, also on a manager that is downgraded to that release."""
-
-import sys
-from pathlib import Path
+"""The state of release 0.4.0 loads completely."""
 
 import pytest
 
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, containers, page, roll, rows, services, wait_for_page
+from tests.released.checks import EVERYWHERE, containers, page, rows, services, wait_for_page
 
 pytestmark = [pytest.mark.xdist_group("released-5"), pytest.mark.timeout(600), pytest.mark.needs("root")]
 RUNNING = {"peers": 3, "shop_db": 1, "shop_web": 2}
@@ -48,17 +45,6 @@ def test_a_rollback_restores_the_shipped_files_and_runs_no_job_again(upgraded):
     m1.flota("stack", "rollback", "shop")
     assert {page(node.address) for node in upgraded.nodes.values()} == {"first\n"}
     assert lines(upgraded, "shop_db", "/data/log") == ["migrated-by-b2f4fab"]
-
-
-def test_a_manager_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
-    old = disks.release(tmp_path, "0.4.0")
-    disks.give_own_version(tmp_path)
-    wait_until(lambda: sum(map(len, containers(upgraded).values())) == 2, "the replaced tasks have stopped", step=1)
-    before, revisions = containers(upgraded), rows(upgraded.nodes["m1"], "stack", "history", "-q", "shop")
-    roll(upgraded, ["m2"], old)
-    assert rows(upgraded.nodes["m2"], "stack", "history", "-q", "shop") == revisions
-    roll(upgraded, ["m2"], Path(sys.prefix))
-    assert containers(upgraded) == before
 
 
 def test_the_swarms_backup_is_restored(upgraded):

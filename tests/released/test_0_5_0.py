@@ -1,14 +1,11 @@
-"""The state of release 0.5.0 loads completely, also on a manager that is downgraded to that release."""
-
-import sys
-from pathlib import Path
+"""The state of release 0.5.0 loads completely."""
 
 import pytest
 
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, roll, rows, services, wait_for_page
+from tests.released.checks import EVERYWHERE, rows, services, wait_for_page
 
 pytestmark = [pytest.mark.xdist_group("released-6"), pytest.mark.timeout(600), pytest.mark.needs("root")]
 ROW = "row-of-80e6eb0 8173\n"
@@ -44,16 +41,6 @@ def test_a_rollback_skips_the_failed_versions(upgraded):
     m1.flota("service", "rollback", "--quiet", "web")
     assert services(m1)["web"] == "3/3"
     wait_for_page(m1.address, "v1\n")
-
-
-def test_a_manager_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
-    old = disks.release(tmp_path, "0.5.0")
-    disks.give_own_version(tmp_path)
-    wait_for_row(upgraded, "m2")
-    roll(upgraded, ["m2"], old)
-    wait_for_row(upgraded, "m2")
-    roll(upgraded, ["m2"], Path(sys.prefix))
-    wait_for_row(upgraded, "m2")
 
 
 def test_the_swarms_backup_is_restored(upgraded):

@@ -1,16 +1,13 @@
-"""The state of release 0.6.0 loads completely, also on a manager that is downgraded to that release."""
+"""The state of release 0.6.0 loads completely."""
 
-import socket
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, roll, services, wait_for_page
+from tests.released.checks import EVERYWHERE, services, wait_for_page
 
 pytestmark = [pytest.mark.xdist_group("released-7"), pytest.mark.timeout(600), pytest.mark.needs("root")]
 
@@ -54,40 +51,6 @@ def test_a_rollback_restores_the_secret_that_the_port_range_serves(upgraded):
     wait_for_page(m1.address, "new\n", 9050, "word")
     m1.flota("stack", "rollback", "shop")
     wait_for_page(m1.address, "old\n", 9050, "word")
-
-
-def test_the_home_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
-    old = disks.release(tmp_path, "0.6.0")
-    disks.give_own_version(tmp_path)
-    roll(upgraded, ["m2"], old)
-    write_and_await_copy(upgraded, "downgraded")
-    roll(upgraded, ["m2"], Path(sys.prefix))
-    write_and_await_copy(upgraded, "upgraded")
-
-
-def test_a_udp_flow_in_a_port_range_follows_its_service_on_a_node_that_went_back(upgraded, tmp_path):
-    flota = upgraded.nodes["m1"].flota
-    options = "--name=udp", "--init", "--update-monitor=0s", "--publish=20000-20199:20000-20199/udp"
-    flota("service", "create", *options, "--constraint=node.hostname==m1", "busybox", "sleep", "1000")
-
-    def received():
-        """Return the task's counter NoPorts, since nothing listens in it."""
-        return int(flota("exec", "udp", "grep", "^Udp: [0-9]", "/proc/net/snmp").split()[2])
-
-    with socket.socket(type=socket.SOCK_DGRAM) as flow:
-
-        def arrives():
-            before = received()
-            flow.sendto(b"x", (upgraded.nodes["w1"].address, 20100))
-            return received() > before
-
-        wait_until(arrives, "the flow reaches the task", step=0.5)
-        old = disks.release(tmp_path, "0.6.0")
-        disks.give_own_version(tmp_path)
-        roll(upgraded, ["w1"], old)
-        wait_until(arrives, "the flow still reaches the task", step=0.5)
-        flota("service", "update", "--force", "udp")
-        wait_until(arrives, "the flow reaches the new task", step=0.5)
 
 
 def test_the_swarms_backup_is_restored(upgraded):

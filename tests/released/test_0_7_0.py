@@ -1,6 +1,5 @@
-"""The state of release 0.7.0 loads completely, also on a manager that is downgraded to that release."""
+"""The state of release 0.7.0 loads completely."""
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -8,7 +7,7 @@ import pytest
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, roll, rows, services
+from tests.released.checks import EVERYWHERE, rows, services
 from tests.released.targets import stored_target
 
 pytestmark = [pytest.mark.xdist_group("released-8"), pytest.mark.timeout(600), pytest.mark.needs("root", "restic")]
@@ -52,14 +51,6 @@ def test_the_backups_from_before_and_after_the_change_of_password_are_restored(u
 
 def test_the_ended_problem_is_in_the_history(upgraded):
     assert "nowhere" in upgraded.nodes["m1"].flota("problem", "history")
-
-
-def test_a_manager_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
-    old = disks.release(tmp_path, "0.7.0")
-    disks.give_own_version(tmp_path)
-    roll(upgraded, ["m2"], old)
-    roll(upgraded, ["m2"], Path(sys.prefix))
-    assert set(services(upgraded.nodes["m2"])) == {"db", *MEMBERS}
 
 
 def test_the_swarms_backup_is_restored(upgraded):

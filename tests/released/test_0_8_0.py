@@ -1,14 +1,11 @@
-"""The state of release 0.8.0 loads completely, also on a manager that is downgraded to that release."""
-
-import sys
-from pathlib import Path
+"""The state of release 0.8.0 loads completely."""
 
 import pytest
 
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, roll, rows, services, wait_for_page
+from tests.released.checks import EVERYWHERE, rows, services, wait_for_page
 
 pytestmark = [pytest.mark.xdist_group("released-9"), pytest.mark.timeout(600), pytest.mark.needs("root")]
 FILES = disks.HERE / "0.8.0"
@@ -48,14 +45,6 @@ def test_a_rollback_skips_the_revision_that_never_became_ready(upgraded):
     wait_for_page(m1.address, "three\n")
     m1.flota("stack", "rollback", "shop")
     wait_for_page(m1.address, "one\n")
-
-
-def test_a_manager_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
-    old = disks.release(tmp_path, "0.8.0")
-    disks.give_own_version(tmp_path)
-    roll(upgraded, ["m2"], old)
-    roll(upgraded, ["m2"], Path(sys.prefix))
-    assert set(services(upgraded.nodes["m2"])) == {"shop_db", "shop_web"}
 
 
 def test_the_swarms_backup_is_restored(upgraded):

@@ -1,6 +1,5 @@
-"""The state of release 0.9.0 loads completely, also on a manager that is downgraded to that release."""
+"""The state of release 0.9.0 loads completely."""
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,7 @@ from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 from tests.released import disks
-from tests.released.checks import EVERYWHERE, roll, routed, rows, services
+from tests.released.checks import EVERYWHERE, routed, rows, services
 
 pytestmark = [pytest.mark.xdist_group("released-10"), pytest.mark.timeout(600), pytest.mark.needs("root", "haproxy")]
 FILES = disks.HERE / "0.9.0"
@@ -41,14 +40,6 @@ def test_a_rollback_brings_back_the_version_that_listened(upgraded):
     m1 = upgraded.nodes["m1"]
     m1.flota("stack", "rollback", "shop")
     assert m1.flota("exec", "shop_db", "wget", "-qO-", "http://app:3000/").split() == ["one"]
-
-
-def test_a_manager_goes_back_to_the_release_and_forward_again(upgraded, tmp_path):
-    old = disks.release(tmp_path, "0.9.0")
-    disks.give_own_version(tmp_path)
-    roll(upgraded, ["m2"], old)
-    roll(upgraded, ["m2"], Path(sys.prefix))
-    assert set(services(upgraded.nodes["m2"])) == SERVICES
 
 
 def test_the_swarms_backup_is_restored(upgraded):

@@ -1,6 +1,6 @@
-"""A swarm of an earlier release is upgraded step by step, and the clients of both releases work at each step.
+"""A swarm of the previous release is upgraded step by step, and the clients of both releases work at each step.
 
-The tests of a release share one lab and must run in order. Services have the default settings for updates.
+The tests share one lab and must run in order. Services have the default settings for updates.
 """
 
 import itertools
@@ -29,11 +29,7 @@ pytestmark = [
     pytest.mark.needs("root", "haproxy", "docker"),
 ]
 CURRENT = Path(sys.prefix)
-# By release: the modules of its Docker API server and its password checker.
-RELEASES = {
-    "0.3.0": ("flota.gateway", "flota.door.password_checker"),
-    PREVIOUS: ("flota.docker_api", "flota.reverse_proxy.password_checker"),
-}
+API_MODULE, CHECKER_MODULE = "flota.docker_api", "flota.reverse_proxy.password_checker"
 PAGE = "steady\n"
 # The hash of the password "sesame".
 SESAME = "$apr1$released$foGAxvoEBlpvAi8haPEvY1"
@@ -54,9 +50,7 @@ _versions = (f"v{number}" for number in itertools.count(1))
 class Mixed:
     """A manager and a worker. The stack `steady` and the service `everywhere` never change."""
 
-    def __init__(self, swarm, folder, previous, version):
-        self.version = version
-        self.api_module, self.checker_module = RELEASES[version]
+    def __init__(self, swarm, folder, previous):
         self.swarm, self.lab, self.folder, self.previous = swarm, swarm.lab, folder, previous
         self.m1, self.w1 = self.lab.nodes.values()
         self.first_tasks = None
@@ -99,10 +93,10 @@ class Mixed:
             )
 
 
-@pytest.fixture(scope="module", params=RELEASES)
-def mixed(request, tmp_path_factory):
+@pytest.fixture(scope="module")
+def mixed(tmp_path_factory):
     folder = tmp_path_factory.mktemp("mixed")
-    previous = disks.release(folder, request.param)
+    previous = disks.release(folder, PREVIOUS)
     disks.give_own_version(folder)
 
     def install_previous(root):
@@ -116,7 +110,7 @@ def mixed(request, tmp_path_factory):
             fork_commands(lab)
             # A busy machine takes long to start a daemon.
             lab._form([], swarm=True, heartbeat=10, say=print)
-            one = Mixed(swarm, folder, previous, request.param)
+            one = Mixed(swarm, folder, previous)
             one.run(previous, "swarm", "update", "--internal-domain", "lan")
             with ThreadPoolExecutor() as threads:
                 started = [
@@ -182,8 +176,8 @@ def processes(node, word):
 
 
 def test_a_daemon_whose_files_were_replaced_starts_its_helper_processes(mixed):
-    assert set(mixed.versions().values()) == {mixed.version}
-    assert not processes(mixed.m1, mixed.api_module)
+    assert set(mixed.versions().values()) == {PREVIOUS}
+    assert not processes(mixed.m1, API_MODULE)
     mixed.add_route(mixed.previous, "guarded.lan", *(f"user={user}:{SESAME}" for user in ("ann", "bob", "eve")))
     mixed.wait_for_route("guarded.lan", "bob:sesame")
     (checker,) = processes(mixed.w1, "password_checker")
@@ -193,8 +187,8 @@ def test_a_daemon_whose_files_were_replaced_starts_its_helper_processes(mixed):
         mixed.add_route(CURRENT, "b.lan")
         # Each check has its own user, so that no cached result can answer it.
         mixed.wait_for_route("guarded.lan", "ann:sesame")
-    assert processes(mixed.m1, mixed.api_module)
-    assert processes(mixed.w1, mixed.checker_module) not in ([], [checker])
+    assert processes(mixed.m1, API_MODULE)
+    assert processes(mixed.w1, CHECKER_MODULE) not in ([], [checker])
 
 
 def test_the_current_client_updates_under_the_previous_leader(mixed):
@@ -211,7 +205,7 @@ def test_an_upgraded_leader_replaces_no_task(mixed):
 
 
 def test_the_previous_client_updates_under_the_current_leader_with_a_previous_worker(mixed):
-    assert mixed.versions()["w1"] == mixed.version != mixed.versions()["m1"]
+    assert mixed.versions()["w1"] == PREVIOUS != mixed.versions()["m1"]
     check_updates(mixed, mixed.previous)
 
 
@@ -222,7 +216,6 @@ def test_an_upgraded_worker_adopts_its_tasks_and_its_reverse_proxy(mixed):
         mixed.add_route(CURRENT, "later.lan")
         mixed.wait_for_route("later.lan")
     assert visitor.lost == []
-    assert "chain checksums" not in mixed.w1.exec(["nft", "list", "table", "inet", "flota"]).stdout
     mixed.wait_for_route("guarded.lan", "eve:sesame")
     assert routed(mixed.w1.address, "guarded.lan", str(mixed.folder / "root.pem"), login="ann:wrong") != PAGE
     assert processes(mixed.w1, "password_checker") == checker

@@ -12,6 +12,7 @@ COMMITS = {
     "0.7.0": "fc71190",
     "0.8.0": "e20f30d",
     "0.9.0": "882274b",
+    "0.10.0": "666d1e6",
 }
-# The release that an upgrade to the current code usually starts from.
-PREVIOUS = list(COMMITS)[-1]
+# Only the previous release may run beside the current code. The one before it is refused.
+TOO_OLD, PREVIOUS = list(COMMITS)[-2:]

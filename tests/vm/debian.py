@@ -14,7 +14,7 @@ import tomllib
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from tests.released.versions import COMMITS
+from tests.released.versions import COMMITS, PREVIOUS
 
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path("/var/cache/flota-tests")
@@ -226,24 +226,7 @@ def wheels() -> Path:
     return folder
 
 
-def released() -> tuple[Path, Path]:
-    """The release that was installed with pip: its sources, and wheels of it and its dependencies."""
-    commit = COMMITS["0.1.0-initial"]
-    uv, folder = ROOT / ".cache/uv/bin/uv", CACHE / f"released-{commit}"
-    if not folder.exists():
-        with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
-            (Path(scratch) / "source").mkdir()
-            run("sh", "-c", f"git -C '{ROOT}' archive {commit} | tar -C '{scratch}/source' -xf -")
-            needed(Path(scratch, "source"), Path(scratch, "wheels"))
-            # Build from a copy, because a build leaves files in its source tree.
-            shutil.copytree(f"{scratch}/source", f"{scratch}/built")
-            run(str(uv), "build", "--quiet", "--wheel", "--out-dir", f"{scratch}/wheels", f"{scratch}/built")
-            shutil.rmtree(f"{scratch}/built")
-            shutil.copytree(scratch, folder)
-    return folder / "source", folder / "wheels"
-
-
-def released_package(version: str = "0.1.0") -> Path:
+def released_package(version: str = PREVIOUS) -> Path:
     """Return a release's package, built by that release's own script and cached."""
     commit = COMMITS[version]
     folder = CACHE / f"released-{commit}"
@@ -252,7 +235,7 @@ def released_package(version: str = "0.1.0") -> Path:
             run("sh", "-c", f"git -C '{ROOT}' archive {commit} | tar -C '{source}' -xf -")
             Path(source, ".cache").mkdir()
             Path(source, ".cache/uv").symlink_to(ROOT / ".cache/uv")
-            run(f"{source}/deb/build" if version == "0.1.0" else f"{source}/tools/deb/build")
+            run(f"{source}/tools/deb/build")
             Path(source, "build").rename(folder)
     [made] = folder.glob("*.deb")
     return made

@@ -14,8 +14,8 @@ A story is one test scenario:
     vagrant   the Vagrantfile's script
     swarm     five commands take three fresh Debian 12 and 13 machines from an apt repository to a running service;
               each machine reboots under requests, then all reboot at once
-    upgrade   under requests, three machines go from the first release to this one, and on to a next one by
-              `flota upgrade`; three others go from the second release to this one
+    upgrade   under requests, three machines go from the previous release to this one, and on to a next one
+    too-old   the command and the package refuse two machines of an earlier release, which are then upgraded at once
     lookups   glibc and musl resolve names through `flota upgrade`, a restart and a stop; ssh.socket keeps its port
     lived-in  a machine with ufw, nginx and a bridge: README's lines, an offline boot, an upgrade from the clone, the
               removal, and the way back
@@ -32,11 +32,12 @@ import signal
 import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
+from tests.released.versions import PREVIOUS, TOO_OLD
 from tests.vm import adding, features, lived_in, lookups, provisioning_faults, rebooting, recovery, tutorial
 from tests.vm.debian import (
-    CACHE,
     NEXT,
     ROOT,
     Transcript,
@@ -44,9 +45,7 @@ from tests.vm.debian import (
     debian_tree,
     need,
     package,
-    released,
     released_package,
-    run,
     wait,
     wheel,
     wheels,
@@ -54,8 +53,6 @@ from tests.vm.debian import (
 from tests.vm.machines import IMAGE, INSTALL, NODES, SERVICE, Machine, Machines, Typing, asked, reboot, runs
 
 COMMANDS = 5
-# As the changelog advises: a leader of 0.1.0 gives a daemon three heartbeats to restart.
-LONGER_HEARTBEAT = "flota swarm update --dispatcher-heartbeat 10s"
 
 
 def join(typed: Typing, first: Machine, others: list[Machine], install: str) -> None:
@@ -124,51 +121,12 @@ def swarm(typed: Typing, machines: Machines) -> None:
         raise Wrong("containers outlived flota")
 
 
-def upgrade_from_0_1_0_initial(typed: Typing, machines: Machines) -> None:
-    """Upgrade three machines from the first release to the package, one after the other."""
-    source, built = released()
-    binds = {source: "/released", built: "/wheels"}
-    all_ = [machines.boot(f"r{number}", provisioned(binds), binds) for number in (1, 2, 3)]
-    first, *others = all_
-    typed.say("\n# Three machines with the first release, as its provision.sh installed it.")
-    for machine in all_:
-        typed(machine, "/released/vagrant/provision.sh --wheels /wheels | tail -n 1")
-        machine.inside("sh", "-c", IMAGE.format("flota"))
-    join(typed, first, others, "flota")
-    typed(first, LONGER_HEARTBEAT)
-    typed(first, SERVICE)
-    wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 20)
-
-    typed.say("\n# Each gets the package, and requests come in all the time.")
-    with machines.client.asking(typed.transcript, asked(*all_)):
-        for machine in all_:
-            take_over(typed, machine, "busybox", INSTALL)
-            wait(
-                "all managers take part",
-                lambda: first.inside("sh", "-c", NODES).count("Ready Active") == len(all_),
-                60,
-            )
-    runs(first, "web", "2/2")
-    typed(first, NODES)
-
-    typed.say(f"\n# A next version, {NEXT}, is in the repository; requests come in all the time.")
-    machines.publish(package(NEXT))
-    typed(first, "flota upgrade --check")
-    with machines.client.asking(typed.transcript, asked(*all_)):
-        typed(first, "flota upgrade")
-    shown = typed(first, "flota upgrade --check")
-    if shown.count("nothing to do") != len(all_):
-        raise Wrong(f"not every node runs {NEXT}")
-    typed(first, "flota service ls")
-
-
-def upgrade_from_0_1_0(typed: Typing, machines: Machines) -> None:
-    """Upgrade three machines from the second release to this one, with that release's `flota upgrade`."""
+def upgrade(typed: Typing, machines: Machines) -> None:
+    """Upgrade three machines from the previous release to this one, with that release's `flota upgrade`."""
     all_ = [machines.boot(f"s{number}", debian_tree("bookworm")) for number in (1, 2, 3)]
     first, *others = all_
-    typed.say("\n# Three machines with the second release, a service and a stack.")
+    typed.say("\n# Three machines with the previous release, a service and a stack.")
     join(typed, first, others, INSTALL)
-    typed(first, LONGER_HEARTBEAT)
     old = typed(first, "flota --version")
     for machine in all_:
         machine.inside("sh", "-c", IMAGE.format("flota"))
@@ -192,23 +150,60 @@ def upgrade_from_0_1_0(typed: Typing, machines: Machines) -> None:
     typed(first, deploy.format(2_000_000))
     if sorted(typed(first, "flota stack history -q shop").split()) != ["1", "2"]:
         raise Wrong("the stack's history does not go on")
-    typed(first, "flota node ls")
+
+    typed.say(f"\n# A next version, {NEXT}, is in the repository; requests come in all the time.")
+    machines.publish(package(NEXT))
+    with machines.client.asking(typed.transcript, asked(*all_)):
+        typed(first, "flota upgrade")
+    if typed(first, "flota upgrade --check").count("nothing to do") != len(all_):
+        raise Wrong(f"not every node runs {NEXT}")
 
 
-def provisioned(binds: dict[Path, str]) -> Path:
-    """Return a cached root file system in which the released provision.sh only has to start the daemon."""
-    base, tree = debian_tree("released", ["python3-venv"]), CACHE / "provisioned"
-    if not tree.exists():
-        with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
-            copy = f"{scratch}/tree"
-            run("cp", "-a", str(base), copy)
-            run(
-                "systemd-nspawn", "--quiet", "--register=no", "--keep-unit", "--pipe", f"--directory={copy}",
-                *(f"--bind-ro={here}:{there}" for here, there in binds.items()),
-                "/released/vagrant/provision.sh", "--wheels", "/wheels", "--files",
-            )  # fmt: skip
-            Path(copy).rename(tree)
-    return tree
+def too_old(typed: Typing, machines: Machines) -> None:
+    """A swarm of the release before the previous one is refused, and keeps serving. Stopped, it is upgraded."""
+    binds = {package(): "/new.deb", released_package(PREVIOUS): "/previous.deb"}
+    manager, worker = all_ = [machines.boot(name, debian_tree("bookworm"), binds) for name in ("m1", "w1")]
+    typed(manager, f"{INSTALL} swarm init")
+    token = typed(manager, "flota swarm join-token -q worker").strip()
+    typed(worker, f"{INSTALL} swarm join --token {token} {manager.address}")
+    for machine in all_:
+        machine.inside("sh", "-c", IMAGE.format("flota"))
+    typed(manager, SERVICE)
+    wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 20)
+    install = "apt-get install -qqy /new.deb"
+
+    def refused(machine: Machine, command: str, words: str) -> str:
+        """Return the last printed command."""
+        state = ("sh", "-c", "dpkg-query -W -f '${Version} ${Status}' flota; ls /usr/lib/flota; pidof conmon")
+        before, printed = machine.inside(*state), typed(machine, f"! {command}")
+        if words not in printed or machine.inside(*state) != before:
+            raise Wrong(f"{command} was not refused before it changed anything")
+        return next(line for line in reversed(printed.splitlines()) if re.match("  (systemctl|git) ", line))
+
+    typed.say("\n# The command and the package refuse; requests come in all the time.")
+    manager.inside("dpkg-deb", "--extract", "/new.deb", "/tmp/new")
+    new = "/tmp/new/usr/lib/flota/package/bin"
+    with machines.client.asking(typed.transcript, asked(*all_)):
+        refused(manager, f"{new}/python {new}/flota upgrade", f"cannot run beside w1 ({TOO_OLD}), m1 ({TOO_OLD})")
+        refused(worker, install, f"cannot run beside this node's {TOO_OLD}")
+        refused(manager, install, f"cannot run beside this node's {TOO_OLD}")
+        typed(manager, "apt-get install -qqy /previous.deb >/dev/null")
+        wait("both are ready", lambda: manager.inside("sh", "-c", NODES).count("Ready") == len(all_), 60)
+        refused(manager, install, f"cannot run beside w1 ({TOO_OLD})")
+
+    typed.say("\n# It is not enough to stop the daemon.")
+    typed(worker, "systemctl stop flota")
+    stop = refused(worker, install, f"cannot run beside the containers of {TOO_OLD}")
+
+    typed.say("\n# Both stop as the refusal says, and get the package.")
+    for machine in all_:
+        typed(machine, stop)
+    for machine in all_:
+        typed(machine, f"{install} >/dev/null")
+    wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 120)
+    runs(manager, "web", "2/2")
+    if TOO_OLD in typed(manager, "flota node ls"):
+        raise Wrong("a node was not upgraded")
 
 
 def pip(typed: Typing, machines: Machines) -> None:
@@ -270,7 +265,8 @@ STORIES = {
     "tutorial": [(tutorial.tutorial, None)],
     "vagrant": [(adding.vagrant, None)],
     "swarm": [(swarm, package)],
-    "upgrade": [(upgrade_from_0_1_0_initial, package), (upgrade_from_0_1_0, released_package)],
+    "upgrade": [(upgrade, released_package)],
+    "too-old": [(too_old, partial(released_package, TOO_OLD))],
     "lookups": [(lookups.lookups, None)],
     "lived-in": [(lived_in.lived_in, None)],
     "pip": [(pip, package)],

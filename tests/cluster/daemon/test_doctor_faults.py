@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, LabNode
-from tests.cluster.daemon.addresses import answers, renumber, serve
-from tests.cluster.mesh.sites import SERVER, faults, go_back, on_the_wire
+from tests.cluster.daemon.addresses import answers, serve
+from tests.cluster.mesh.sites import SERVER, faults, on_the_wire
 from tests.cluster.waiting import wait_until
 from tests.examples import soak
 from tests.needs import TOOLS
@@ -103,17 +103,6 @@ def test_doctor_reports_a_firewall_that_drops_tunnels_behind_nat(make_lab: MakeL
         names(node, "nothing passes the tunnel", "let UDP 51822 through")
     unblock(w1)
     wait_until(lambda: answers(m1, m1.local_address) and not faults(m1, "doctor"), "all is well", step=2)
-
-
-def test_doctor_reports_a_changed_address_on_a_worker_of_an_earlier_release(make_lab: MakeLab, tmp_path: Path) -> None:
-    lab = make_lab(1, 1)
-    m1, w1 = lab.nodes.values()
-    go_back(lab, "w1", tmp_path)
-    serve(m1, w1)
-    new = renumber(w1)
-    names(m1, f"w1 advertises {w1.address}, .* see it at {new}", "upgrade flota there")
-    lab.upgrade("w1", Path(sys.prefix))
-    wait_until(lambda: answers(m1, m1.address) and not faults(m1, "doctor"), "all is well", step=2)
 
 
 @pytest.mark.needs("haproxy")

@@ -11,7 +11,7 @@ from flota.lab import Lab
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.node_reach import TUNNEL_RANGES
 from flota.v1.types_pb2 import NODE_TUNNELS_REQUIRED
-from tests.cluster.mesh.sites import SERVER, WATCH, faults, go_back, on_the_wire
+from tests.cluster.mesh.sites import SERVER, WATCH, faults, on_the_wire
 from tests.cluster.swarm import TIMEOUT, LabSwarm
 from tests.cluster.waiting import wait_until
 
@@ -99,36 +99,6 @@ def test_a_blocked_tunnel_under_each_policy_and_a_node_without_wireguard(make_la
             wait_until(lambda: not unanswered(swarm) and not faults(m1, "network", "doctor"), f"{policy} tunnels pass")
             check_a_tunnel_blocked_in_one_direction_is_abandoned_before_its_session_expires(swarm)
         check_a_node_without_wireguard_sends_no_plaintext_and_doctor_reports_the_cause(swarm)
-
-
-def test_required_tunnels_isolate_a_worker_of_an_earlier_release(make_lab: MakeLab, tmp_path: Path) -> None:
-    lab = make_lab(1, 1, sites=["public=m1,w1"])
-    m1 = lab.nodes["m1"]
-    on_the_wire(lab, "-f", "-", input=WATCH)
-    m1.flota("swarm", "update", "--node-tunnels", "off")
-    earlier = go_back(lab, "w1", tmp_path)
-    serve_everywhere(lab)
-    with LabSwarm(lab) as swarm:
-        tasks = {task.id for task in swarm.tasks("web")}
-        wait_until(lambda: not unanswered(swarm), "plain VXLAN passes")
-        turn_on = ["flota", "swarm", "update", "--node-tunnels", "required"]
-        assert "run an earlier release: w1" in m1.exec(turn_on, check=False).stderr
-
-        lab.upgrade("w1", Path(sys.prefix))
-        wait_until(lambda: swarm.nodes()["w1"].description.reach.HasField("key"), "w1 has a key")
-        for policy in ("optional", "required"):
-            m1.flota("swarm", "update", "--node-tunnels", policy)
-            wait_until(lambda: not unanswered(swarm), f"{policy} tunnels pass")
-        assert not faults(m1, "network", "doctor")
-        assert packets_in_the_clear(lab) > 0
-
-        lab.upgrade("w1", earlier)
-        wait_until(lambda: len(unanswered(swarm)) == 2, "w1 is cut off")
-        packets_in_the_clear(lab)
-        assert len(unanswered(swarm)) == 2
-        assert "w1 runs a flota without tunnels" in faults(m1, "doctor")
-        assert packets_in_the_clear(lab) == 0
-        assert {task.id for task in swarm.tasks("web")} == tasks
 
 
 def test_nodes_behind_home_routers_fail_over_to_another_relay(make_lab: MakeLab) -> None:

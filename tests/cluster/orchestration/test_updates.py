@@ -8,7 +8,6 @@ from contextlib import contextmanager
 import pytest
 
 from flota.v1.types_pb2 import TaskState
-from tests.cluster.mesh.sites import go_back
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
@@ -46,10 +45,8 @@ def test_updates_report_their_outcome_cause_and_remedy(make_lab):
 
 
 @pytest.mark.slow
-def test_an_update_waits_for_a_node_that_is_late_to_notice_an_exit(make_lab, tmp_path):
-    lab = make_lab(1, 1)
-    go_back(lab, "w1", tmp_path, "0.2.0")
-    with LabSwarm(lab) as swarm:
+def test_an_update_waits_for_a_node_that_is_late_to_notice_an_exit(make_lab):
+    with LabSwarm(make_lab(1, 1)) as swarm:
         service = Services(swarm)
         for node in ("w1", "m1"):
             service.create(node, "--constraint", f"node.hostname=={node}", "--update-monitor", "1s")
@@ -58,9 +55,6 @@ def test_an_update_waits_for_a_node_that_is_late_to_notice_an_exit(make_lab, tmp
             assert all(task.HasField("confirmed_until") for task in swarm.tasks(node) if is_running(task))
         unnoticed_exit(service, "m1")
         unnoticed_exit_after_create(service)
-    # This check needs a worker of an earlier release, which the lab of test_reboots.py lacks.
-    refused = lab.nodes["m1"].exec(["flota", "node", "reboot", "w1"], check=False)
-    assert "it runs flota 0.2.0, which cannot reboot on request" in refused.stderr
 
 
 def is_running(task):

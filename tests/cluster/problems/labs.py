@@ -54,7 +54,7 @@ def table_lab(name, folder):
 
 @contextmanager
 def _upgraded(folder):
-    """m1 runs each release in turn, and w1 joins at the end."""
+    """m1 boots each release in turn, and w1 joins at the end."""
     oldest, previous = (disks.release(folder / version, version) for version in ("0.1.0", "0.2.0"))
 
     def install_oldest(all_disks):
@@ -62,7 +62,9 @@ def _upgraded(folder):
         layout.set_interpreter(all_disks / "m1", oldest / "bin/python")
 
     def upgrade(environment, level):
-        lab.upgrade("m1", environment)
+        lab.kill("m1")
+        layout.set_interpreter(lab.nodes["m1"].disk, environment / "bin/python")
+        lab.start("m1")
         wait_until(lambda: feature_level() == level, f"the swarm has feature level {level}", 120, step=0.5)
 
     def feature_level():

@@ -14,6 +14,4 @@ class Allowed(NamedTuple):
     lines: str
 
 
-ALLOWED: list[Allowed] = [
-    Allowed("`flota audit` has the field `Via`", r"^audit ", r"^\+out (\[\])?\.Via = "),
-]
+ALLOWED: list[Allowed] = []

@@ -4,9 +4,7 @@ from collections import Counter
 
 import pytest
 
-from tests.released import disks
 from tests.released.listings import questions
-from tests.released.listings.clients import client_of
 from tests.released.listings.comparing import lasting
 from tests.released.listings.marks import ON_THE_SHARED_SWARM, THOROUGH_IN_SOAK
 
@@ -90,12 +88,3 @@ def test_no_format_changes_which_rows_are_listed(listing, is_thorough, current):
         selections, in_all_formats = plain, [(), *zip(listing.matching_filters(current))]
     for filters in selections:
         assert formats_with_other_rows(listing, current, filters, only_quiet=filters not in in_all_formats) == []
-
-
-@pytest.mark.usefixtures("current")
-def test_both_rules_catch_the_dropped_filters_of_0_8_0(manager, folder, tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.released.listings.comparing._TIMEOUT", 0)
-    (volumes,) = (listing for listing in questions.COMMANDS if listing.line == "volume ls")
-    with client_of(disks.release(tmp_path, "0.8.0"), manager, folder) as faulty:
-        assert wrong_intersection(volumes, faulty, ("label=tier=web", "dangling=true"))
-        assert formats_with_other_rows(volumes, faulty, ("label=tier=web",))
