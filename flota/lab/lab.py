@@ -280,10 +280,6 @@ class Lab:
         if not python.exists() or blocking_programs.run(check, timeout=300).code:
             raise LabError(f"invalid environment {str(environment)!r}: a virtual environment with flota is needed")
         before = one.daemon
-        if layout.interpreter(one.disk) != str(python):
-            # As the package's postinst does, for releases that do not start the standby DNS server themselves.
-            standby = [str(python), "-P", "-m", "flota.overlay.dns_standby", "/run/flota", "--wait"]
-            one.exec(["sh", "-c", 'setsid -f "$@" 2>/dev/null', "sh", *standby], check=False)
         layout.set_interpreter(one.disk, python)
         (one.disk / "ends").unlink(missing_ok=True)
         os.kill(process, signal.SIGHUP)
@@ -397,7 +393,7 @@ class Lab:
         """The command line of a node's daemon."""
         daemon = [sys.executable, "-P", "-m", "flota.node", "--state-dir", str(layout.disk(self.name, node) / "flota")]
         # Listening on all addresses is safe, because a lab is unreachable from other machines. Use only flags that
-        # earlier releases have: `upgrade` may downgrade the node.
+        # the previous release has: `upgrade` may downgrade the node.
         return [*daemon, "--manager-metrics", "0.0.0.0:9323", "--worker-metrics", "0.0.0.0:9324"]
 
     def _boot_config(self, node: str, switch: int) -> Boot:

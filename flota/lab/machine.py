@@ -21,8 +21,6 @@ from flota.lab.errors import LabError
 from flota.lab.init import LAUNCHER, Boot
 
 _MODULE = "flota.lab.init"
-# The module's name in the first release, whose labs may still be running.
-_NAMES = (_MODULE.encode(), b"flota.node.lab.init")
 _TOOLS = ("ip", "nft", "nsenter")
 _LIMIT_SECONDS = 60.0
 # Frozen tasks are thawed only after this time, when they have got SIGKILL and can write nothing more.
@@ -152,8 +150,7 @@ def environment(python: str = "") -> dict[str, str]:
     leading_away = ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "DOCKER_HOST")
     kept = {name: value for name, value in os.environ.items() if name not in leading_away}
     path = layout.path_with(python or sys.executable, kept.get("PATH", os.defpath))
-    # FLOTA_IN_LAB makes commands ignore the user's selected context (flota/client/target_selection.py). The reboot
-    # command is passed as a variable, because older daemons would reject the flag.
+    # FLOTA_IN_LAB makes commands ignore the user's selected context (flota/client/target_selection.py).
     return kept | {"PATH": path, "FLOTA_IN_LAB": "1", "FLOTA_REBOOT_COMMAND": _REBOOT_COMMAND}
 
 
@@ -180,7 +177,7 @@ def _machine_of(pid: int) -> tuple[str, str] | None:
             words = file.read().split(b"\0")
     except OSError:
         return None
-    if len(words) >= 5 and words[1] == b"-m" and words[2] in _NAMES:
+    if len(words) >= 5 and words[1] == b"-m" and words[2] == _MODULE.encode():
         return words[3].decode(errors="replace"), words[4].decode(errors="replace")
     return None
 

@@ -194,7 +194,7 @@ class ClusterSync:
                 if asked and session is not None and issued.role != session.node.role:
                     raise Unavailable("the manager does not know this node's new role yet")
                 if identity.is_manager and issued.role == NodeRole.NODE_ROLE_WORKER:
-                    await self._mark_log(issued, session, identity)
+                    await self._mark_log(issued)
                 await node.renewed(issued)
             except (FlotaError, OSError) as error:
                 _log.warning("cannot renew this node's certificate yet", reason=str(error))
@@ -208,14 +208,10 @@ class ClusterSync:
                 self._answered = session
             return True
 
-    async def _mark_log(self, issued: IssuedIdentity, session: SessionMessage | None, identity: Identity) -> None:
+    async def _mark_log(self, issued: IssuedIdentity) -> None:
         raft = self._node.paths.raft
-        if issued.removed_members is not None:
-            keep = await asyncio.to_thread(kept_logs.is_unknown, raft, issued.removed_members)
-            await asyncio.to_thread(kept_logs.mark, raft, keep)
-        elif session is not None and predates_promotion(session.node.certificate, identity):
-            # Managers before 0.6.0 give no better evidence.
-            await asyncio.to_thread(kept_logs.mark, raft, keep=True)
+        keep = await asyncio.to_thread(kept_logs.is_unknown, raft, issued.removed_members)
+        await asyncio.to_thread(kept_logs.mark, raft, keep)
 
     def _waits_for_newer_leader(self, session: SessionMessage | None, identity: Identity) -> bool:
         if session is None or not predates_promotion(session.node.certificate, identity) or not self._seconds_left():

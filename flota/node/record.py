@@ -1,8 +1,8 @@
 """Reads, atomically replaces and removes STATE/node.json (NodeRecord in process.proto).
 
-Fields that another release has written are preserved (base/format_versions.py). flota's first release rejects a record
-with unknown fields, and a node may be downgraded to that release. Newer fields are therefore stored in a separate file,
-node.later. Each entry there repeats the node's addresses, and applies only if they match those in node.json.
+Fields that another release has written are preserved (base/format_versions.py). The fields after `join_addresses` are
+stored in a second file, node.later, where every release looks for them. Each entry there repeats the node's addresses,
+and applies only if they match those in node.json.
 
 During a join the record is named node.joining, until the membership is certain.
 """

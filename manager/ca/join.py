@@ -59,7 +59,7 @@ class IssuedIdentity:
     # Warnings for the user who joins the node.
     warnings: tuple[str, ...] = ()
     # The Raft ids that the issuer's group has removed.
-    removed_members: tuple[int, ...] | None = None
+    removed_members: tuple[int, ...] = ()
     # The seconds of a round trip to the manager through which the node joins; 0 on a LAN.
     round_trip: float = 0.0
 
@@ -203,5 +203,5 @@ async def _issue(
         root_pem=root_pem,
         data_path_port=answer.data_path_port,
         warnings=tuple(answer.warnings),
-        removed_members=tuple(answer.removed_members.raft_ids) if answer.HasField("removed_members") else None,
+        removed_members=tuple(answer.removed_members.raft_ids),
     )

@@ -102,7 +102,7 @@ LAYERS = {
 # Programs of other packages that a package starts as child processes. An import check cannot see these dependencies.
 STARTS = {
     "flota.cli": {"flota.lab", "flota.node", "flota.simulation", "flota.worker"},
-    "flota.lab": {"flota.cli", "flota.node", "flota.overlay"},
+    "flota.lab": {"flota.cli", "flota.node"},
     "flota.manager": {"flota.checkout"},
 }
 

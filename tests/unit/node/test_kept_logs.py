@@ -146,12 +146,3 @@ async def test_the_log_is_kept_whatever_causes_the_renewal(machine, has_session)
         machine.role, machine.node.session, machine.node.key_exposed = NODE_ROLE_WORKER, None, True
         await machine.sync._renew_if_due()
     assert machine.logs() == ["raft.set-aside-1"]
-
-
-async def test_under_managers_of_an_earlier_release_the_certificates_decide(machine):
-    machine.removed = None
-    await machine.promote_and_restore_managers()
-    assert machine.logs() == ["raft.set-aside-1"]
-    await machine.promote()
-    await machine.announce(NODE_ROLE_WORKER)
-    assert not machine.logs()

@@ -88,7 +88,7 @@ def test_newer_fields_are_stored_separately_and_apply_only_to_matching_addresses
     first, second = (NodeRecord(advertise_address=f"10.0.0.{n}:2377", advertise_name=f"m{n}.test") for n in (1, 2))
     records.store(file, first)
     before = file.read_text()
-    assert "m1.test" not in before, "the first release refuses fields that it does not know"
+    assert "m1.test" not in before
     records.store(file, second)
     assert records.load(file) == second
     # Simulate a power failure between the writes of the two files.
