@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from tests.cluster.reverse_proxy.loopback import SERVER_NAME, Visitor
 
-DATA, HEADERS, RST_STREAM, SETTINGS = 0, 1, 3, 4
+DATA, HEADERS, RST_STREAM, SETTINGS, _WINDOW_UPDATE = 0, 1, 3, 4, 8
 END_STREAM, _END_HEADERS = 1, 4
 INITIAL_WINDOW_SIZE = 4
 _CANCEL = 8
@@ -29,7 +29,7 @@ class Connection:
         self.stream = 0
         tls.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         self.send(SETTINGS)
-        self.settings = dict(struct.iter_unpack("!HI", self._frame()[2]))
+        self.settings = dict(struct.iter_unpack("!HI", self._frame()[3]))
 
     def send(self, kind: int, payload: bytes = b"", flags: int = 0) -> None:
         self._socket.sendall(len(payload).to_bytes(3) + struct.pack("!BBI", kind, flags, self.stream) + payload)
@@ -50,15 +50,31 @@ class Connection:
     def status(self) -> int:
         """Wait for the status of the latest request. Return 0 if its stream is reset instead."""
         while True:
-            kind, stream, payload = self._frame()
+            kind, _, stream, payload = self._frame()
             if stream == self.stream and kind == RST_STREAM:
                 return 0
             if stream == self.stream and kind == HEADERS:
                 return _STATUSES.get(payload[0]) or int(payload[2:5])
 
-    def _frame(self) -> tuple[int, int, bytes]:
+    def body(self) -> tuple[bytes, bool]:
+        """Read the latest response to its end. Return its body, and whether its stream has ended without a reset."""
+        received = b""
+        while True:
+            kind, flags, stream, payload = self._frame()
+            if stream == self.stream and kind == DATA:
+                received += payload
+                self._widen_windows(len(payload))
+            if stream == self.stream and (kind == RST_STREAM or (kind in (DATA, HEADERS) and flags & END_STREAM)):
+                return received, kind != RST_STREAM
+
+    def _widen_windows(self, size: int) -> None:
+        for stream in (0, self.stream) if size else ():
+            self._socket.sendall((4).to_bytes(3) + struct.pack("!BBII", _WINDOW_UPDATE, 0, stream, size))
+
+    def _frame(self) -> tuple[int, int, int, bytes]:
+        """Read a frame's kind, flags, stream and payload."""
         head = self._read(9)
-        return head[3], int.from_bytes(head[5:]), self._read(int.from_bytes(head[:3]))
+        return head[3], head[4], int.from_bytes(head[5:]), self._read(int.from_bytes(head[:3]))
 
     def _read(self, size: int) -> bytes:
         data = b""

@@ -1,0 +1,43 @@
+-- Resets the HTTP/2 stream of a response that its task cuts off. HAProxy 2.6 would end the stream normally (mux_h2.c).
+-- It does reset a stream whose message it cannot encode, so this filter appends a response with an invalid status.
+--
+-- Every request gets a filter, and each callback costs several microseconds. A filter therefore has no callbacks until
+-- the action `watch_end` gives it some, for a response that needs them (frontends.py).
+
+local INVALID_STATUS = 99
+-- Each request's filter, by the coroutine that runs both `new` and the request's actions.
+local filters = setmetatable({}, { __mode = "k" })
+-- HAProxy looks here once to learn which callbacks a filter may have.
+local CutOff = { id = "cut-off", flags = filter.FLT_CFG_FL_HTX }
+
+function CutOff.new()
+    local made = {}
+    filters[coroutine.running()] = made
+    return made
+end
+
+-- Without this callback, HAProxy forwards no data.
+function CutOff.http_payload() end
+
+-- The response is complete.
+function CutOff:http_end()
+    self.end_analyze = nil
+end
+
+-- HAProxy calls this again after each reply.
+function CutOff:end_analyze(txn, channel)
+    local status = channel:is_resp() and table.remove(self.replies, 1)
+    if status then
+        txn:done({ status = status })
+    end
+end
+
+core.register_filter("cut_off", CutOff, function(class) return class end)
+
+core.register_action("watch_end", { "http-res" }, function(txn)
+    local own = filters[coroutine.running()]
+    own.http_payload, own.http_end, own.end_analyze = CutOff.http_payload, CutOff.http_end, CutOff.end_analyze
+    -- The second reply is never sent. It restores the status for the log and the statistics.
+    own.replies = { INVALID_STATUS, txn.f:status() }
+    filter.register_data_filter(own, txn.res)
+end)
