@@ -42,13 +42,11 @@ class AccessLog:
         self.path = directory / "access"
         self._writers: list[subprocess.Popen[bytes]] = []
 
-    def open_pipe(self, pipe: Path, has_earlier_processes: bool) -> BinaryIO | None:
+    def open_pipe(self, pipe: Path) -> BinaryIO | None:
         """Open the pipe for a new HAProxy process. Return None if that fails, because the proxy must still work."""
         try:
             if not pipe.exists():
                 os.mkfifo(pipe, 0o600)
-                if has_earlier_processes:
-                    self._leave_file_to_earlier_processes()
             # With the read end open too, the pipe accepts lines while it has no helper.
             file = open(pipe, "r+b", buffering=0)  # noqa: SIM115 - the caller closes it
         except OSError as error:
@@ -57,11 +55,6 @@ class AccessLog:
         with suppress(OSError):
             fcntl.fcntl(file, fcntl.F_SETPIPE_SZ, log_writer.PIPE_SIZE)
         return file
-
-    def _leave_file_to_earlier_processes(self) -> None:
-        """Begin a new file. A process that an earlier release started has the old one open, and overwrites lines."""
-        with suppress(OSError):
-            log_writer.rotate(self.path)
 
     def keep_writer(self, pipe: Path) -> None:
         """Start the helper unless one runs. A helper holds a lock on the pipe, and outlives the worker."""
@@ -85,5 +78,5 @@ class AccessLog:
         for path in self.path.parent.glob("access.*"):
             path.unlink(missing_ok=True)
         if self.path.exists():
-            # Truncate the current file instead of deleting it, because an earlier release's HAProxy may have it open.
+            # Deleting would leave the lines on the disk while a follower has the file open.
             os.truncate(self.path, 0)

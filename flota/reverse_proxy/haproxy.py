@@ -349,7 +349,7 @@ class Proxy:
         log = None
         try:
             if wanted.writes_log:
-                log = await asyncio.to_thread(self._access_log.open_pipe, self.directory / _LOG_PIPE, bool(earlier))
+                log = await asyncio.to_thread(self._access_log.open_pipe, self.directory / _LOG_PIPE)
             with log or nullcontext():
                 await self._run(program, command, log)
         except BaseException:

@@ -20,8 +20,7 @@ _PAUSE = 0.01
 def append(log: Path, lines: bytes) -> None:
     """Append whole lines to the log, and rotate it first if it is full. Raises OSError."""
     if log.exists() and log.stat().st_size > LARGEST:
-        for _, older in rotate(log):
-            older.unlink(missing_ok=True)
+        _rotate(log)
     with open(os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), "ab", buffering=0) as file:
         written = file.write(lines)
         if written < len(lines):
@@ -29,12 +28,13 @@ def append(log: Path, lines: bytes) -> None:
             file.truncate(file.tell() - written)
 
 
-def rotate(log: Path) -> list[tuple[int, Path]]:
-    """Give the current file the next number. Return the older files with their numbers. Raises OSError."""
+def _rotate(log: Path) -> None:
+    """Give the current file the next number, and delete the older files. Raises OSError."""
     older = [(int(path.suffix[1:]), path) for path in log.parent.glob(f"{log.name}.*") if path.suffix[1:].isdigit()]
     number = max((number for number, _ in older), default=0) + 1
     log.rename(log.with_name(f"{log.name}.{number}"))
-    return older
+    for _, path in older:
+        path.unlink(missing_ok=True)
 
 
 def main() -> None:

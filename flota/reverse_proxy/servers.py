@@ -57,7 +57,7 @@ class Servers:
                 del self._maps[name][key]
 
     async def _put_entries(self, file: Path, entries: Mapping[str, str]) -> None:
-        """Add or update a map's entries. A process of an earlier release may lack the map: its errors are ignored."""
+        """Add or update a map's entries."""
         if file.name not in self._maps:
             rows = [line.split() for line in (await self._ask(f"show map {file}")).splitlines()]
             self._maps[file.name] = {row[1]: row[-1] for row in rows if row and row[0].startswith("0x")}

@@ -61,18 +61,3 @@ def test_lines_outlast_reloads_restarts_and_rotation(front: ReverseProxy, progra
     for process in first_worker._processes:
         process.kill()
     assert writer.wait(30) == 0, "the writer ends with HAProxy"
-
-
-def test_a_process_of_an_earlier_release_overwrites_no_line(front: ReverseProxy, program: int, monkeypatch) -> None:
-    state = state_of([service("web", "a.test,access-log", port=program)])
-    with monkeypatch.context() as earlier:
-        earlier.setattr(front.proxy._access_log, "open_pipe", lambda *_: (front.proxy.directory / "access").open("ab"))
-        front.serve(state)
-    with front.connect(False) as kept:
-        front.ask("a.test/before")
-        wait_until(lambda: paths(front) == ["before"], "it is logged")
-        front.serve(replace(state, trusted_proxies=("10.0.0.0/8",)))
-        front.ask("a.test/new")
-        wait_until(lambda: paths(front) == ["before", "new"], "it is logged")
-        front.ask("a.test/old", over=kept)
-    wait_until(lambda: paths(front) == ["before", "old", "new"], "all are logged")

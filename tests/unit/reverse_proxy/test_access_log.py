@@ -57,4 +57,4 @@ def test_a_full_disk_leaves_no_partial_line(tmp_path: Path) -> None:
 
 
 def test_the_proxy_starts_without_a_log_if_its_pipe_cannot_be_made(tmp_path: Path) -> None:
-    assert AccessLog(tmp_path).open_pipe(tmp_path / "missing/pipe", has_earlier_processes=False) is None
+    assert AccessLog(tmp_path).open_pipe(tmp_path / "missing/pipe") is None
