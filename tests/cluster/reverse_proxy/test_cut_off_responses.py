@@ -95,6 +95,16 @@ def test_a_cut_off_response_resets_its_stream(front: ReverseProxy) -> None:
     assert [one for one in product(("GET", "POST"), urls) if looks_whole(front, *one)] == []
 
 
+@pytest.mark.parametrize("method", ["GET", "POST"])
+def test_the_response_of_a_lost_task_resets_its_stream(front: ReverseProxy, method: str) -> None:
+    with http2.connected(front) as client:
+        client.begin(method, "a.test/after-chunk/silence")
+        assert client.status() == 200
+        front.serve(state_of([service("plain", "a.test,access-log", port=1)], tasks=0))
+        front.run(front.proxy.end_connections(frozenset({"plain.1"})))
+        assert not client.body()[1]
+
+
 def test_a_whole_response_ends_normally_even_after_a_cut_off_one(front: ReverseProxy) -> None:
     with http2.connected(front) as client:
         for method, (name, (_, rows)) in product(("GET", "POST"), WHOLE.items()):
