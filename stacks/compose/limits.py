@@ -31,6 +31,7 @@ VALUES = Limit(200_000, "values after aliases, extends and merging")
 TEXT = Limit(32 << 20, "characters after aliases, extends, env files and variables")
 LINES = Limit(200_000, "lines in env files, counting a file for each service that names it")
 SIGNS = Limit(500_000, "dollar signs and braces in values with variables")
+COMMANDS = Limit(1 << 20, "characters in commands that are split into words")
 CONTENT = Limit(128 << 20, "bytes in secrets and configs")
 
 # What is left of each limit that has been used.

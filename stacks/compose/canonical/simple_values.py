@@ -14,16 +14,19 @@ from typing import Any
 
 from flota.specs.errors import BadValue
 from flota.specs.settings.row import Setting
-from flota.specs.settings.values import WAIT_FOR_PORTS, Syntax, not_one_of
+from flota.specs.settings.values import WAIT_FOR_PORTS, Syntax, not_one_of, split_words
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
 from flota.specs.syntax.wait_for_ports import NONE
 from flota.stacks.compose.confidential import derived
+from flota.stacks.compose.limits import COMMANDS, spend
 from flota.stacks.compose.tree import Items, Map, Normalized, SourceLocation, text_of
 from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note, note_quotes
 from flota.stacks.errors import ComposeError
 
 Reader = Callable[[Any, SourceLocation], Any]
 
+# Linux's limit for one argument of a program.
+_MAX_COMMAND = 128 << 10
 _TRUE = frozenset({"true", "yes", "on", "y", "t", "1"})
 _FALSE = frozenset({"false", "no", "off", "n", "f", "0"})
 _LARGEST = 2**63 - 1
@@ -116,6 +119,8 @@ def in_syntax(syntax: Syntax) -> Reader:
 
     def read(value: Any, location: SourceLocation) -> str:
         given = shlex.join(texts(value, location)) if isinstance(value, Items) else value
+        if syntax.parse is split_words:
+            _count_command(text_of(given), location)
         return syntax.show(_parsed(given, location, syntax.parse))
 
     return read
@@ -159,6 +164,7 @@ def ratio(value: Any, location: SourceLocation) -> str:
 def words(value: Any, location: SourceLocation) -> Items:
     """Read a command, given as a list or as a string that is split as a shell would."""
     if not isinstance(value, Items):
+        _count_command(text_of(value), location)
         try:
             split = shlex.split(text_of(value))
         except ValueError as error:
@@ -167,6 +173,13 @@ def words(value: Any, location: SourceLocation) -> Items:
             location.fail(WEB_SPACE)
         return Items(location.place, split)
     return texts(value, location)
+
+
+def _count_command(text: str, location: SourceLocation) -> None:
+    """Limit the text that is split into words, for which shlex takes quadratic time."""
+    if len(text) > _MAX_COMMAND:
+        location.fail(f"the command has more than {_MAX_COMMAND:,} characters: put the script into a config")
+    spend(COMMANDS, len(text), location.place)
 
 
 def texts(value: Any, location: SourceLocation) -> Items:

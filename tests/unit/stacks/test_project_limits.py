@@ -72,6 +72,8 @@ CASES: dict[str, tuple[Callable[[int], Files], int, int, str]] = {
         100,
         "200,000 values",
     ),
+    "a command": (lambda n: uses(1, f"{{image: a, command: {'a' * n}}}"), 1000, 131_073, "more than 131,072"),
+    "all commands": (lambda n: uses(n, "{image: a, command: *long}"), 1, 11, "1,048,576 characters in commands"),
     "lines": (lambda n: {"c.yml": APP, ".env": "A=1\n" * n}, 1000, 200_001, "200,000 lines in env files"),
     "signs": (lambda n: {"c.yml": APP, ".env": "A=" + "$$" * n}, 1000, 250_001, "500,000 dollar signs"),
 }
