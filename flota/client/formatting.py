@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from flota.base.durations import duration_in_words
 from flota.base.wall_time import age_of
 
 if TYPE_CHECKING:
@@ -16,34 +17,11 @@ if TYPE_CHECKING:
 SHORT_ID = 12
 # No suggestion is made for longer names: they are not typos, and comparing them is slow.
 _MAX_NAME = 128
-_MINUTE, _HOUR = 60, 3600
-# Each entry: use this unit below this many hours, the unit's name, hours per unit.
-_LONG = ((48, "hours", 1), (24 * 14, "days", 24), (24 * 60, "weeks", 168), (24 * 730, "months", 720))
 
 
 def short_id(identifier: str, no_trunc: bool = False) -> str:
     """The first characters of an id, or all of it."""
     return identifier if no_trunc else identifier[:SHORT_ID]
-
-
-def duration_in_words(seconds: float) -> str:
-    """Return an approximate duration in Docker's wording."""
-    count = int(seconds)
-    if count < 1:
-        return "Less than a second"
-    if count < _MINUTE:
-        return "1 second" if count == 1 else f"{count} seconds"
-    if count < 2 * _MINUTE:
-        return "About a minute"
-    if count < _HOUR:
-        return f"{count // _MINUTE} minutes"
-    hours = round(seconds / _HOUR)
-    if hours <= 1:
-        return "About an hour"
-    for limit, unit, length in _LONG:
-        if hours < limit:
-            return f"{hours // length} {unit}"
-    return f"{hours // 24 // 365} years"
 
 
 def ago(seconds: float) -> str:

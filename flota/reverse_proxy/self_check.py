@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base import conditions
+from flota.base import conditions, http_requests
 from flota.base.conditions import Code
 from flota.reverse_proxy.admin import HAProxyError, ask
 from flota.reverse_proxy.frontends import PROBE_HOST, PROBE_SOURCE
@@ -22,7 +22,6 @@ from flota.reverse_proxy.wake_probe import MakeSocket
 # The interval between requests, and their timeout, in seconds.
 INTERVAL, _TIMEOUT = 10.0, 5.0
 _FULL = 0.95
-_REQUEST = f"GET / HTTP/1.1\r\nHost: {PROBE_HOST}\r\nConnection: close\r\n\r\n".encode()
 
 
 async def check_proxy(inside: MakeSocket, admin: Path, process_id: Callable[[], int]) -> None:
@@ -65,10 +64,9 @@ async def _failure(inside: MakeSocket) -> str:
             connection.setblocking(False)
             async with asyncio.timeout(_TIMEOUT):
                 await loop.sock_connect(connection, (PROBE_SOURCE, 80))
-                await loop.sock_sendall(connection, _REQUEST)
-                answer = await loop.sock_recv(connection, 1024)
+                response = await http_requests.get(connection, "/", PROBE_HOST)
     except TimeoutError:
         return f"no answer within {_TIMEOUT:g} s"
     except OSError as error:
         return str(error)
-    return "" if answer.startswith(b"HTTP/") else "the connection was closed without an answer"
+    return "" if response.status else "the connection was closed without an answer"

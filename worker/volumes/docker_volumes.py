@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from flota.base import http_requests
 from flota.base.take_over_journal import handed_back
 
 _TIMEOUT = 2.0
+_MAX_ANSWER = 64 << 20
 
 
 async def held_by_docker(names: Iterable[str], root: Path = Path("/")) -> list[str]:
@@ -57,23 +59,13 @@ def socket_of_running_docker(root: Path) -> Path | None:
 
 
 async def _exists(socket: Path, name: str) -> bool:
-    """Ask Docker for one volume. The status line suffices, which spares the worker the memory of an HTTP client."""
-    reader, writer = await asyncio.open_unix_connection(socket)
-    try:
-        writer.write(f"GET /volumes/{quote(name, safe='')} HTTP/1.0\r\nHost: docker\r\n\r\n".encode())
-        return (await reader.readline()).split()[1:2] == [b"200"]
-    finally:
-        writer.transport.abort()
+    response = await http_requests.get_from(socket, f"/volumes/{quote(name, safe='')}", "docker")
+    return response.status == 200
 
 
 async def get_json(socket: Path, path: str) -> Any:
-    """Return Docker's answer, which HTTP/1.0 ends by closing the connection. Raises OSError, ValueError."""
-    reader, writer = await asyncio.open_unix_connection(socket)
-    try:
-        writer.write(f"GET {path} HTTP/1.0\r\nHost: docker\r\n\r\n".encode())
-        head, _, body = (await reader.read()).partition(b"\r\n\r\n")
-    finally:
-        writer.transport.abort()
-    if head.split()[1:2] != [b"200"]:
+    """Return Docker's answer. Raises OSError, ValueError."""
+    response = await http_requests.get_from(socket, path, "docker", limit=_MAX_ANSWER)
+    if response.status != 200:
         raise ValueError(f"Docker refuses GET {path}")
-    return json.loads(body)
+    return json.loads(response.body)

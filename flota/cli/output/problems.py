@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from flota.base.durations import duration_in_words
 from flota.base.wall_time import age_of
 from flota.cli.output.screen import is_for_people
 from flota.cli.output.wrapping import remedy_lines
-from flota.client.formatting import duration_in_words, seconds_of
+from flota.client.formatting import seconds_of
 from flota.client.lines import multiline, prefixed
 from flota.specs.problems import is_advice, severity_word, state_word
 from flota.v1.problems_pb2 import Problem

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from flota.base.durations import duration_in_words
 from flota.specs.container_settings import command_words, entrypoint_words
 from flota.specs.docker_api.responses import endpoint_id, mac_on
 from flota.specs.docker_api.values import word
@@ -97,10 +98,10 @@ def listed(local: Local, networks: Mapping[str, Network], now: float) -> Json:
     started = plain.started_at.seconds if plain is not None else since
     words = {
         "created": "Created",
-        "running": f"Up {_duration(now - started)}",
-        "paused": f"Up {_duration(now - started)} (Paused)",
-        "restarting": f"Restarting ({task.status.container.exit_code}) {_duration(now - since)} ago",
-        "exited": f"Exited ({task.status.container.exit_code}) {_duration(now - since)} ago",
+        "running": f"Up {duration_in_words(now - started)}",
+        "paused": f"Up {duration_in_words(now - started)} (Paused)",
+        "restarting": f"Restarting ({task.status.container.exit_code}) {duration_in_words(now - since)} ago",
+        "exited": f"Exited ({task.status.container.exit_code}) {duration_in_words(now - since)} ago",
     }[state]
     checked = health(local)
     return {
@@ -120,16 +121,6 @@ def listed(local: Local, networks: Mapping[str, Network], now: float) -> Json:
         "NetworkSettings": {"Networks": endpoints(task, networks)},
         "Mounts": mounts(task),
     }
-
-
-def _duration(seconds: float) -> str:
-    count = max(0, int(seconds))
-    for size, unit in ((86400 * 7, "week"), (86400, "day"), (3600, "hour"), (60, "minute")):
-        if count >= 2 * size:
-            return f"{count // size} {unit}s"
-        if count >= size:
-            return f"About {'an' if unit == 'hour' else 'a'} {unit}"
-    return "Less than a second" if count < 1 else f"{count} second{'s' if count > 1 else ''}"
 
 
 def only_exposed(local: Local) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import structlog
 
-from flota.base import programs
+from flota.base import http_requests, programs
 from flota.manager.controllers.acme import dns_command, records
 from flota.manager.controllers.acme.settings import Settings
 from flota.manager.store import Store
@@ -184,17 +184,10 @@ async def _until_answered(store: Store, host: str, path: str, answer: str) -> No
 
 
 async def _ask(address: str, host: str, path: str) -> str:
-    """Return a node's HTTP response on port 80, or an empty string if it fails or is too long for a challenge."""
+    """Return the body of a node's response, or an empty string if it fails or is too long for a challenge."""
     try:
         async with asyncio.timeout(_ANSWER):
-            reader, writer = await asyncio.open_connection(address, 80)
-            try:
-                writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
-                await reader.readexactly(4096)
-                return ""
-            except asyncio.IncompleteReadError as whole:
-                return whole.partial.decode(errors="replace").strip()
-            finally:
-                writer.close()
+            response = await http_requests.get_from((address, 80), path, host, limit=4096)
+            return response.body.decode(errors="replace").strip()
     except (OSError, TimeoutError):
         return ""

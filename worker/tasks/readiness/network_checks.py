@@ -7,10 +7,9 @@ clients, and must fail the check.
 import asyncio
 import errno
 import os
-import re
-import socket
-from contextlib import closing, suppress
+from contextlib import closing
 
+from flota.base import http_requests
 from flota.base.background import cancel
 from flota.v1.network_options import HOST
 from flota.v1.objects_pb2 import Task
@@ -19,11 +18,7 @@ from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.dependencies import Dialer
 from flota.worker.tasks.readiness.health import Check
 
-_STATUS_LINE = re.compile(rb"HTTP/\d\.\d (\d{3})[ \r\n]")
-_INFORMATIONAL = re.compile(rb"HTTP/\d\.\d 1\d\d .*?\r\n\r\n", re.DOTALL)
-_MAX_BYTES = 64 << 10
-# Seconds for which the rest of a response is read: closing with unread data resets the connection, which servers log.
-_DRAIN_TIMEOUT = 0.1
+_AGENT = "flota-health-check"
 # A timeout is counted in ticks of at most this many seconds.
 _TICK = 0.25
 # Errors that mean that the worker is short of resources. They are not failures of the task.
@@ -62,35 +57,11 @@ async def _check(check: Check, task: Task, dialer: Dialer) -> Completed:
     what = f"GET http://{place}{check.path}" if check.path else f"connection to {place}"
     try:
         with closing(await dialer.connect(task, address, check.port)) as connection:
-            status = await _request(connection, check.path, task.health_host or place) if check.path else None
+            if not check.path:
+                return Completed(0, f"{what}: accepted")
+            status, _ = await http_requests.get(connection, check.path, task.health_host or place, agent=_AGENT)
     except OSError as error:
         if error.errno in _OWN_SHORTAGES:
             raise NotStarted(error.strerror) from None
         return Completed(1, f"{what}: {os.strerror(error.errno) if error.errno else error}")
-    if status is None:
-        return Completed(0, f"{what}: accepted")
     return Completed(0 if 200 <= status < 400 else 1, f"{what}: {f'status {status}' if status else 'no HTTP response'}")
-
-
-async def _request(connection: socket.socket, path: str, host: str) -> int:
-    """The status of the response; 0 if there is none. Raises OSError."""
-    loop = asyncio.get_running_loop()
-    headers = f"Host: {host}\r\nUser-Agent: flota-health-check\r\nAccept: */*\r\nConnection: close\r\n"
-    await loop.sock_sendall(connection, f"GET {path} HTTP/1.1\r\n{headers}\r\n".encode())
-    received, start = b"", 0
-    while len(received) < _MAX_BYTES and (data := await loop.sock_recv(connection, _MAX_BYTES)):
-        received += data
-        while informational := _INFORMATIONAL.match(received, start):
-            start = informational.end()
-        if (line := _STATUS_LINE.match(received, start)) and int(line[1]) >= 200:
-            await _drain(connection)
-            return int(line[1])
-    return 0
-
-
-async def _drain(connection: socket.socket) -> None:
-    left = _MAX_BYTES
-    with suppress(OSError):
-        async with asyncio.timeout(_DRAIN_TIMEOUT):
-            while left > 0 and (data := await asyncio.get_running_loop().sock_recv(connection, _MAX_BYTES)):
-                left -= len(data)

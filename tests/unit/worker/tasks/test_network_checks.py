@@ -141,7 +141,7 @@ async def test_a_short_timeout_is_kept_and_ends_the_connection_attempt():
 
 
 async def test_a_check_reads_the_rest_of_the_response_so_that_the_server_sees_no_reset(monkeypatch):
-    monkeypatch.setattr("flota.worker.tasks.readiness.network_checks._MAX_BYTES", len(OK))
+    monkeypatch.setattr("flota.base.http_requests._MAX_BYTES", len(OK))
     client, server = socketpair()
     with client, server:
         client.setblocking(False)
