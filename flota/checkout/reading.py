@@ -40,6 +40,7 @@ from flota.stacks.variable_effects import effects_of
 from flota.v1.error_reasons import Reason
 from flota.v1.following_pb2 import ENV_FILE_VALUES_COMMITTED, ReadCommitRequest, ReadCommitResponse
 from flota.v1.releases_pb2 import SOURCE_FAULT_DISK_FULL
+from flota.v1.text_files import decoded
 from flota.v1.types_pb2 import Mount
 
 # Transient errors, which the commit did not cause.
@@ -167,7 +168,8 @@ def _variables(request: ReadCommitRequest, output: BuildOutput, unset: dict[str,
     """Return the variables set by `stack follow`. Raises GitError, because the secret is at fault, not the commit."""
     given, secret = dict(request.spec.variables), request.spec.variables_secret
     try:
-        read = read_variables(Confidential(request.variables_file.decode()), f"secret {secret}", given, unset=unset)
+        text = Confidential(decoded(request.variables_file))
+        read = read_variables(text, f"secret {secret}", given, unset=unset)
     except (ComposeError, UnicodeDecodeError) as error:
         # The error's own message may quote a value.
         place = f" in line {error.line}" if isinstance(error, ComposeError) else ""

@@ -18,8 +18,8 @@ from flota.client.errors import ClientError
 from flota.client.files import read_file
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
-from flota.stacks.encodings import decoded
 from flota.v1.local_pb2 import BuildImageRequest
+from flota.v1.text_files import NOT_TEXT, decoded
 
 _PART = 1 << 20
 _File = BuildImageRequest.UnchangedFiles.File
@@ -117,8 +117,12 @@ def ignore_file(directory: Path, dockerfile: Path | None) -> Path:
 
 
 def _ignored(file: Path) -> Ignored:
-    # File names may be invalid UTF-8.
-    return Ignored(decoded(read_file(file) if file.exists() else b"", "surrogateescape").split("\n"))
+    try:
+        # File names may be invalid UTF-8.
+        text = decoded(read_file(file) if file.exists() else b"", "surrogateescape")
+    except UnicodeDecodeError:
+        raise ClientError(f"{file}: {NOT_TEXT}") from None
+    return Ignored(text.split("\n"))
 
 
 def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iterable[str]) -> Iterator[tuple[str, str]]:

@@ -18,6 +18,7 @@ from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST, DockerfileError, parse
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
 from flota.v1.local_pb2 import AgentStatusRequest, BuildImageRequest, BuildQuestion, Image
+from flota.v1.text_files import decoded
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -135,7 +136,7 @@ def images_used(dockerfile: bytes, options: Options) -> list[str]:
     automatic = platform_arguments("linux", architecture, "")
     # The node reports errors in the file.
     with suppress(DockerfileError, NoSuchTarget):
-        file = parse(dockerfile.decode(errors="replace"))
+        file = parse(decoded(dockerfile, "replace"))
         names += Stages(file, options.arguments, automatic, options.target, options.contexts).images()
     return names
 

@@ -18,7 +18,7 @@ from typing import Any
 from flota.base import blocking_programs
 from flota.client.errors import ClientError
 from flota.client.files import read_file
-from flota.stacks.encodings import decoded
+from flota.v1.text_files import NOT_TEXT, decoded
 
 _HUB = "https://index.docker.io/v1/"
 _VARIABLE = "DOCKER_AUTH_CONFIG"
@@ -127,6 +127,8 @@ def _read() -> dict[str, Any]:
         config = json.loads(decoded(read_file(_file())) or "{}")
     except FileNotFoundError:
         return {}
+    except UnicodeDecodeError:
+        raise ClientError(f"cannot read {_file()}: {NOT_TEXT}") from None
     except (OSError, ValueError) as error:
         raise ClientError(f"cannot read {_file()}: {error}") from None
     if not isinstance(config, dict):

@@ -65,13 +65,13 @@ def read_variables(
     added to `unset`.
     """
     count_lines(text, file)
-    return _Reader(derived(text.removeprefix("\ufeff"), text), file, environment, before or {}, unset).read()
+    return _Reader(text, file, environment, before or {}, unset).read()
 
 
 def read_raw(text: str, file: str) -> dict[str, str | None]:
     """Read a file in the `raw` format of `docker run --env-file`, whose values are literal. Raises ComposeError."""
     values: dict[str, str | None] = {}
-    for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
+    for number, line in enumerate(text.split("\n"), 1):
         # Only \n ends a line: other line separators of Unicode belong to the value.
         line = line.removesuffix("\r").lstrip()
         if line and not line.startswith("#"):

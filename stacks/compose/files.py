@@ -9,8 +9,8 @@ from contextvars import ContextVar
 
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.tree import SourceLocation
-from flota.stacks.encodings import decoded
 from flota.stacks.errors import ComposeError
+from flota.v1.text_files import NOT_TEXT, decoded
 
 MAX_BYTES = 16 << 20
 # The reason why reading files is forbidden; empty if it is allowed.
@@ -89,4 +89,4 @@ def read_text(path: str, asked_at: SourceLocation | None = None, shown: str = ""
         return Confidential(decoded(data)) if was_encrypted else decoded(data)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise ComposeError("it is not text in UTF-8: save it in that encoding", shown or path, line) from None
+        raise ComposeError(NOT_TEXT, shown or path, line) from None

@@ -12,13 +12,13 @@ from flota.stacks.compose.files import read_bytes
 from flota.stacks.compose.limits import CONTENT, spend
 from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
-from flota.stacks.encodings import warning_of_mark
 from flota.stacks.fields import GENERATE
 from flota.stacks.translation.names import labels, object_name
 from flota.stacks.translation.spec_errors import FILE, NETWORK, refusing
 from flota.stacks.versions import GENERATED
 from flota.v1.network_options import MTU_OPTION
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
+from flota.v1.text_files import warning_of_mark
 from flota.v1.types_pb2 import Annotations, IpamConfig
 
 # Options of a bridge with their default values. An overlay network behaves in the same way.

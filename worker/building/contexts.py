@@ -17,6 +17,7 @@ from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
 from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, BuildQuestion
+from flota.v1.text_files import NOT_TEXT, decoded
 from flota.worker.building import archives, remote
 from flota.worker.building.cache_mounts import CacheMounts, key_of
 from flota.worker.building.client import Client
@@ -208,7 +209,7 @@ def take_dockerfile(options: BuildImageRequest.Options, context: Path) -> str:
     own = _read(context, name + IGNORING)
     if ignoring := own if own is not None else _read(context, IGNORING):
         try:
-            _delete(context, Ignored(ignoring.removeprefix("\ufeff").split("\n")))
+            _delete(context, Ignored(ignoring.split("\n")))
         except ValueError as error:
             raise InvalidArgument(str(error)) from None
     return text
@@ -225,7 +226,10 @@ def _read(context: Path, name: str) -> str | None:
 def _text(name: str, data: bytes) -> str:
     if len(data) > LARGEST:
         raise InvalidArgument(f"{name} is too large: at most {LARGEST} bytes are allowed")
-    return data.decode(errors="surrogateescape")
+    try:
+        return decoded(data, "surrogateescape")
+    except UnicodeDecodeError:
+        raise InvalidArgument(f"{name}: {NOT_TEXT}") from None
 
 
 def _delete(context: Path, ignored: Ignored) -> None:

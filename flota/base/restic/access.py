@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from flota.v1.backups_pb2 import BackupRepository
+from flota.v1.text_files import key_values
 
 _URL_FORMS = "/DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST[:PORT]/BUCKET[/PREFIX] is needed"
 _MAX_URL = 1024
@@ -85,11 +86,10 @@ def _known_hosts(text: str) -> str:
 def s3_environment(credentials: bytes) -> dict[str, str]:
     """Parse S3 credentials. Both keys are required: without them restic would query the machine's metadata service."""
     found = {}
-    for number, line in enumerate(credentials.decode("utf-8-sig", errors="replace").splitlines(), 1):
-        key, _, value = (part.strip() for part in line.strip().removeprefix("export ").partition("="))
-        if key.upper() in _S3_KEYS and value.isprintable():
-            found[key.upper()] = value.strip("\"'")
-        elif key and not key.startswith(("#", "[")):
+    for number, key, value in key_values(credentials):
+        if key.upper() in _S3_KEYS and (value or "").isprintable():
+            found[key.upper()] = value or ""
+        elif not key.startswith("["):
             raise ResticError(f"line {number} of the credentials sets none of {', '.join(_S3_KEYS)}")
     if not all(map(found.get, _S3_NEEDED)):
         raise ResticError(f"S3 needs credentials with the lines {_S3_NEEDED[0]}=… and {_S3_NEEDED[1]}=…")

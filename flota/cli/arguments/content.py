@@ -8,6 +8,7 @@ from typing import IO, AnyStr, BinaryIO
 
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.client.files import MAX_FILE_BYTES
+from flota.v1.text_files import NOT_TEXT, decoded
 
 
 def read_limited(file: IO[AnyStr], limit: int = MAX_FILE_BYTES) -> AnyStr:
@@ -15,9 +16,25 @@ def read_limited(file: IO[AnyStr], limit: int = MAX_FILE_BYTES) -> AnyStr:
     return _within(limit, file, file.read(limit + 1))
 
 
-def read_line(file: IO[str]) -> str:
-    """Read the first line, without a byte order mark and surrounding spaces. Raises CommandFailed."""
-    return _within(MAX_FILE_BYTES, file, file.readline(MAX_FILE_BYTES + 1)).removeprefix("\ufeff").strip()
+def read_text(file: IO[bytes]) -> str:
+    """Read an open text file to its end. Raises CommandFailed."""
+    return _text(file, read_limited(file))
+
+
+def read_line(file: IO[bytes]) -> str:
+    """Read the first line, without surrounding spaces. Raises CommandFailed."""
+    return _text(file, _within(MAX_FILE_BYTES, file, file.readline(MAX_FILE_BYTES + 1))).strip()
+
+
+def _text(file: IO[bytes], content: bytes) -> str:
+    try:
+        return decoded(content)
+    except UnicodeDecodeError:
+        raise CommandFailed(f"{_name(file)}: {NOT_TEXT}") from None
+
+
+def _name(file: IO[AnyStr]) -> str:
+    return "standard input" if file.name == "<stdin>" else file.name
 
 
 def _within(limit: int, file: IO[AnyStr], content: AnyStr) -> AnyStr:
@@ -25,8 +42,7 @@ def _within(limit: int, file: IO[AnyStr], content: AnyStr) -> AnyStr:
         return content
     from flota.specs.syntax.units import format_size
 
-    name = "standard input" if file.name == "<stdin>" else file.name
-    raise CommandFailed(f"{name} is too large: at most {format_size(limit)} are allowed")
+    raise CommandFailed(f"{_name(file)} is too large: at most {format_size(limit)} are allowed")
 
 
 def open_file(path: str) -> BinaryIO:

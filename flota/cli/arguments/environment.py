@@ -10,7 +10,7 @@ from flota.cli.failures import BadFlag
 from flota.cli.output.screen import echo
 from flota.client.formatting import ellipsis
 from flota.specs.errors import BadValue
-from flota.stacks.encodings import decoded
+from flota.v1.text_files import decoded
 
 _FORM = "KEY=VALUE or KEY is needed, without spaces in KEY"
 _MAX_QUOTED = 200

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, TextIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
@@ -132,7 +132,7 @@ def restore_options(function: F) -> F:
             ),
             click.option(
                 "--unlock-key-file",
-                type=click.File(),
+                type=click.File("rb"),
                 help="File with the unlock key of the backup's swarm (- = standard input; default: ask).",
             ),
         ]
@@ -249,12 +249,12 @@ def _words(made: Backup) -> str:
     return f"{counts}, {format_size(made.size)}{', encrypted' if made.encrypted else ''}"
 
 
-def read_unlock_key(file: TextIO | None) -> str:
+def read_unlock_key(file: BinaryIO | None) -> str:
     """Read the unlock key from the file, or else from standard input or a prompt."""
     if file is not None:
         return read_line(file)
     if not sys.stdin.isatty():
-        return read_line(sys.stdin)
+        return read_line(sys.stdin.buffer)
     return str(click.prompt("Please enter the unlock key the swarm had then", hide_input=True, err=True)).strip()
 
 

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from flota.cli.arguments.content import read_limited
+from flota.cli.arguments.content import read_text
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
@@ -49,7 +49,7 @@ async def login(
         raise BadFlag("there is no terminal to ask on: use --username and --password-stdin")
     user = username or click.prompt("Username", err=True)
     if password_stdin:
-        secret = read_limited(sys.stdin).removeprefix("\ufeff").rstrip("\r\n")
+        secret = read_text(sys.stdin.buffer).rstrip("\r\n")
     else:
         secret = password if password is not None else click.prompt("Password", hide_input=True, err=True)
     if not secret:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, TextIO
+from typing import Any, BinaryIO
 
 import click
 
@@ -63,7 +63,7 @@ async def recover(
     advertise_addr: str | None,
     listen_addr: str | None,
     data_path_addr: str | None,
-    unlock_key_file: TextIO | None,
+    unlock_key_file: BinaryIO | None,
     form: str | None,
     **files: Any,
 ) -> None:

@@ -80,8 +80,8 @@ def _create(kind: Kind) -> click.Command:
         from flota.cli.arguments.content import read_content
         from flota.cli.service.scalars import read_flag
         from flota.specs.syntax.pairs import key_value
-        from flota.stacks.encodings import warning_of_mark
         from flota.v1.control_pb2 import CreateConfigRequest, CreateSecretRequest
+        from flota.v1.text_files import warning_of_mark
 
         request = CreateSecretRequest() if kind.word == "secret" else CreateConfigRequest()
         request.spec.template_driver = template_driver

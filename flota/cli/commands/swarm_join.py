@@ -103,11 +103,15 @@ def _token(given: str | None, file: str | None) -> str:
     if file is None:
         raise click.UsageError("missing option '--token' or '--token-file'")
     from flota.cli.arguments.content import read_content
-    from flota.stacks.encodings import decoded
+    from flota.v1.text_files import NOT_TEXT, decoded
 
-    token = decoded(read_content(file, "join token", _TOO_LONG), "replace").strip()
+    name = "standard input" if file == "-" else file
+    try:
+        token = decoded(read_content(file, "join token", _TOO_LONG)).strip()
+    except UnicodeDecodeError:
+        raise CommandFailed(f"{name}: {NOT_TEXT}") from None
     if not token:
-        raise CommandFailed(f"{'standard input' if file == '-' else file} is empty: a join token is needed")
+        raise CommandFailed(f"{name} is empty: a join token is needed")
     return token
 
 

@@ -35,7 +35,7 @@ def _asked() -> str:
     if sys.stdin.isatty():
         key = str(click.prompt("Please enter unlock key", hide_input=True, err=True))
     else:
-        key = read_line(sys.stdin)
+        key = read_line(sys.stdin.buffer)
     if not key.strip():
         raise CommandFailed("no unlock key was given")
     return key.strip()

@@ -5,7 +5,7 @@ import io
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TextIO
+from typing import BinaryIO
 
 from flota.base.restic.access import ResticError
 from flota.base.restic.repository import choose, in_order
@@ -70,7 +70,7 @@ async def make_plan(
     access: BackupRepository,
     backup_id: str,
     target: str,
-    unlock_key_file: TextIO | None,
+    unlock_key_file: BinaryIO | None,
     asked: Mapping[str, Sequence[str]],
     drill: bool,
 ) -> RecoveryPlan:

@@ -5,7 +5,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TextIO
+from typing import BinaryIO
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -46,7 +46,7 @@ class Request:
 
     access: BackupRepository | None
     options: RestoreRequest.Options
-    unlock_key_file: TextIO | None
+    unlock_key_file: BinaryIO | None
     backup_id: str
     target: str
     nodes: Sequence[str]

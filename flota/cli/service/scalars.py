@@ -11,16 +11,18 @@ from flota.client.files import read_file
 from flota.specs.errors import BadValue
 from flota.specs.settings.row import Setting
 from flota.specs.settings.values import assign, syntax_of
-from flota.stacks.encodings import decoded
 from flota.v1.specs_pb2 import RequiredSignature
+from flota.v1.text_files import NOT_TEXT, decoded
 
 
 def _content(path: str) -> str:
     """The file's text; empty for an empty path, which clears the setting."""
     try:
         return decoded(read_file(path)) if path else ""
-    except (OSError, UnicodeDecodeError) as error:
-        raise BadValue(path, f"the file cannot be read: {getattr(error, 'strerror', None) or error}") from None
+    except UnicodeDecodeError:
+        raise BadValue(path, NOT_TEXT) from None
+    except OSError as error:
+        raise BadValue(path, f"the file cannot be read: {error.strerror or error}") from None
 
 
 def _opened_content(file: IO[str]) -> str:

@@ -25,6 +25,7 @@ from flota.docker_api.buildkit.messages_pb2 import (
 )
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.dockerfile.context_paths import EVERYTHING
+from flota.v1.text_files import decoded
 
 _HUB = "docker.io"
 # BuildKit asks for Docker Hub's credentials with this name.
@@ -94,7 +95,7 @@ class Directory:
 def patterns_of(ignoring: bytes) -> list[str]:
     """The patterns in a .dockerignore, relative to the context."""
     found = []
-    for line in ignoring.decode("utf-8-sig", "replace").split("\n"):
+    for line in decoded(ignoring, "replace").split("\n"):
         text = line.strip()
         if not text or line.startswith("#"):
             continue

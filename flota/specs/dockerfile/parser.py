@@ -110,7 +110,7 @@ class Dockerfile:
 
 def parse(text: str) -> Dockerfile:
     """Raises DockerfileError."""
-    lines = re.findall(r"[^\n]*\n|[^\n]+", text.removeprefix("\ufeff"))
+    lines = re.findall(r"[^\n]*\n|[^\n]+", text)
     directives = _directives(lines)
     if lines and lines[0].startswith("#!"):
         # After a shebang line, BuildKit still honours the syntax directive, but no other directive.

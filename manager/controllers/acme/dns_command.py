@@ -12,15 +12,15 @@ import os
 from collections.abc import Mapping
 
 from flota.base import programs
+from flota.v1.text_files import key_values
 
 # The command's timeout in seconds. DNS providers are slow.
 LIMIT = 300.0
 
 
-def variables(text: str) -> dict[str, str]:
+def variables(secret: bytes) -> dict[str, str]:
     """Environment variables from NAME=VALUE lines; other lines are ignored."""
-    pairs = (line.partition("=") for line in text.splitlines() if "=" in line and not line.startswith("#"))
-    return {name.strip(): value.strip() for name, _, value in pairs if name.strip()}
+    return {name: value for _, name, value in key_values(secret) if value is not None}
 
 
 async def run(command: str, action: str, record: str, value: str, environment: Mapping[str, str]) -> str:

@@ -57,7 +57,7 @@ def settings_of(store: Store) -> Settings | None:
         return None
     used = secrets_for(store, DNS) if config.dns_command else []
     used.sort(key=lambda one: (creation_order(one.meta), one.id))
-    environment = {k: v for one in used for k, v in variables(one.spec.data.decode(errors="replace")).items()}
+    environment = {k: v for one in used for k, v in variables(one.spec.data).items()}
     key_id = key = ""
     eab = secret_in_effect(store, config.eab_secret)
     if eab is not None and eab.spec.annotations.labels.get(PURPOSE) == EAB:

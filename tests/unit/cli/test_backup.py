@@ -68,9 +68,9 @@ def test_the_unlock_key_is_sent_only_to_a_locked_manager(
     daemon.local.info.state = InfoResponse.STATE_ACTIVE
     assert flota("swarm", "unlock").err == "flota: swarm is not locked\n"
     daemon.local.info.state = InfoResponse.STATE_LOCKED
-    monkeypatch.setattr("sys.stdin", io.StringIO("\n"))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"\n")))
     assert flota("swarm", "unlock").err == "flota: no unlock key was given\n"
-    monkeypatch.setattr("sys.stdin", io.StringIO("SWMKEY-1-x\n"))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"SWMKEY-1-x\n")))
     assert flota("swarm", "unlock").status == 0
     assert daemon.local.requests == [UnlockRequest(key="SWMKEY-1-x")]
     daemon.local.info.error = "Swarm is encrypted"

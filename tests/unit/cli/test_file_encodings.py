@@ -25,13 +25,11 @@ WAYS: dict[str, Callable[[str], bytes]] = {
     "an old Mac's line ends": lambda text: text.replace("\n", "\r").encode(),
     "no last line end": lambda text: text.rstrip("\n").encode(),
     "blank lines at the end": lambda text: f"{text}\n\n  \n".encode(),
-    "Notepad's Unicode": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
-    "PowerShell's >": lambda text: b"\xff\xfe" + text.replace("\n", "\r\n").encode("utf-16-le"),
 }
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_stack_files_are_read_in_any_encoding_and_line_ending(flota: Flota, tmp_path: Path, way: str) -> None:
+def test_stack_files_are_read_with_any_line_ending(flota: Flota, tmp_path: Path, way: str) -> None:
     for name, text in (("compose.yml", COMPOSE), ("shop.env", ENVIRONMENT), (".env", DOTENV)):
         (tmp_path / name).write_bytes(WAYS[way](text))
     done = flota("stack", "config", "-c", str(tmp_path / "compose.yml"))
@@ -41,11 +39,21 @@ def test_stack_files_are_read_in_any_encoding_and_line_ending(flota: Flota, tmp_
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_env_files_are_read_in_any_encoding_and_line_ending(tmp_path: Path, way: str) -> None:
+def test_env_files_are_read_with_any_line_ending(tmp_path: Path, way: str) -> None:
     path = tmp_path / "shop.env"
     path.write_bytes(WAYS[way](ENVIRONMENT))
     with path.open("rb") as file:
         assert read_environment([file], [], {}) == ["NAME=shop", "CITY=Zürich, 世界"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize("other", ["compose.yml", "shop.env", ".env"])
+def test_a_file_in_another_encoding_is_refused(flota: Flota, tmp_path: Path, other: str, encoding: str) -> None:
+    for name, text in (("compose.yml", COMPOSE), ("shop.env", "A=1"), (".env", "B=1")):
+        (tmp_path / name).write_text(f"# Zürich\n{text}", encoding if name == other else "utf-8")
+    done = flota("stack", "config", "-c", str(tmp_path / "compose.yml"))
+    assert done.status == 1
+    assert f"{other}:1: it is not text in UTF-8" in done.err
 
 
 def test_env_file_errors_include_the_line_number(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:

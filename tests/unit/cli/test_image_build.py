@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from flota.client.build_context import Ignored, tar_of
+from flota.client.errors import ClientError
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -65,8 +66,8 @@ def test_the_context_is_a_tar_without_ignored_files(project: Path) -> None:
 def test_a_dockerfile_specific_ignore_file_takes_precedence(project: Path) -> None:
     # The encoding of PowerShell's `>` redirection.
     (project / ".dockerignore").write_text("src\r\nsecrets\r\n", "utf-16")
-    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "Dockerfile")))) as tar:
-        assert not {"src/main", "secrets/public"} & set(tar.getnames())
+    with pytest.raises(ClientError, match=r"\.dockerignore: it is not text in UTF-8"):
+        b"".join(tar_of(project, "Dockerfile"))
     (project / "Dockerfile.dockerignore").write_bytes(b"\xef\xbb\xbfsrc\r\nsecrets\r\n*\xff\r\n")
     with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "Dockerfile")))) as tar:
         assert sorted(tar.getnames()) == [".dockerignore", "Dockerfile", "Dockerfile.dockerignore", "empty", "link"]

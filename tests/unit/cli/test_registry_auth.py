@@ -66,7 +66,7 @@ def test_stored_credentials(config: Path) -> None:
         ("index.docker.io/v1/", "team/app"),
     ],
 )
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_legacy_and_third_party_credential_formats_are_read(config: Path, key: str, image: str, encoding: str) -> None:
     for entry in (basic("me", "secret"), {"username": "me", "password": "secret"}):
         config.write_text(json.dumps({"auths": {"other.example.com": None, key: entry}}), encoding)

@@ -282,9 +282,8 @@ def test_env_overrides_env_files_and_bare_names_inherit_from_the_environment(
     file.write_text("# a comment\nA=1\n\n  B=two words\nMINE\nNOT_MINE\n")
     made = created("--env-file", str(file), "--env", "A=2", "--env", "MINE")
     assert list(made.task.container.env) == ["B=two words", "MINE=yes", "A=2"]
-    for encoding in ("utf-8-sig", "utf-16"):
-        file.write_text("LEVEL=5\r\n", encoding)
-        assert list(created("--env-file", str(file)).task.container.env) == ["LEVEL=5"]
+    file.write_text("LEVEL=5\r\n", "utf-8-sig")
+    assert list(created("--env-file", str(file)).task.container.env) == ["LEVEL=5"]
     file.write_bytes(b"A=\xff\xfe")
     with pytest.raises(InvalidInput, match=r"invalid --env-file: .*/env:1: it is not text in UTF-8"):
         created("--env-file", str(file))

@@ -119,6 +119,8 @@ def test_a_join_token_comes_from_a_file_or_standard_input(
         monkeypatch.setattr("sys.stdin", given)
         assert flota("swarm", "join", "--token-file", "-", "10.0.0.1").status == 0
     file.write_text(f"{token}\r\n", "utf-16")
+    assert "it is not text in UTF-8" in flota("swarm", "join", "--token-file", str(file), "10.0.0.1").err
+    file.write_text(f"{token}\r\n", "utf-8-sig")
     assert flota("swarm", "join", "--token-file", str(file), "10.0.0.1").status == 0
     assert [request.token for request in daemon.local.requests] == [token, token, token]
 

@@ -27,7 +27,7 @@ MINE = {"HOME": "/root", "A": "mine"}
         ("K=$HOME/x", {"K": "/root/x"}), ('K="${HOME}"', {"K": "/root"}), ('K="\\$HOME"', {"K": "$HOME"}),
         ("X=1\nK=$X", {"X": "1", "K": "1"}), ("A=file\nK=$A", {"A": "file", "K": "mine"}), ("K=${NO:-d}", {"K": "d"}),
         ("K='two\nlines'\nL=1", {"K": "two\nlines", "L": "1"}), ('K="two\nlines"', {"K": "two\nlines"}),
-        ("K=a=b=c", {"K": "a=b=c"}), ("a.b-c=1", {"a.b-c": "1"}), ("\ufeffK=v", {"K": "v"}), ("K=v\nK=w", {"K": "w"}),
+        ("K=a=b=c", {"K": "a=b=c"}), ("a.b-c=1", {"a.b-c": "1"}), ("K=v\nK=w", {"K": "w"}),
         ('K="\\0101\\a\\x"', {"K": "A\a\\x"}), ("\xa0K=v", {"K": "v"}), ("K=a\u2028b", {"K": "a\u2028b"}),
         ("K=\"\"", {"K": ""}), ("K=$$x", {"K": "$x"}), ("K='' # c", {"K": ""}),
     ],
@@ -70,7 +70,7 @@ def test_values_expand_earlier_variables_and_unset_ones_are_recorded() -> None:
 
 def test_raw_files_are_read_literally() -> None:
     assert read_raw('# c\nK="v" $X # d\nL\nM=\n', "f") == {"K": '"v" $X # d', "L": None, "M": ""}
-    assert read_raw("\ufeffK=v \r\n  L=a\x85b\r\n", "f") == {"K": "v ", "L": "a\x85b"}
+    assert read_raw("K=v \r\n  L=a\x85b\r\n", "f") == {"K": "v ", "L": "a\x85b"}
     with pytest.raises(ComposeError, match="f:1: this line is not KEY=VALUE"):
         read_raw("A B=1", "f")
 

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from flota.specs.findings import Severity, at_least
-from flota.stacks.compose.loading import load, read_source
 from tests.unit.stacks.helpers import plain, project, refusal, service, spec, stack
 
 
@@ -353,14 +352,6 @@ def test_a_volume_name_may_have_255_characters() -> None:
     assert "at most 255 are allowed" in refusal("services: {web: {image: x, volumes: [v:/v]}}\n" + top % ("a" * 256))
     template = "'{{index .Service.Labels \"com.docker.stack.namespace\"}}_{{.Task.Slot}}'"
     assert spec("volumes: [v:/v]", top % template).task.container.mounts[0].source.startswith("{{index")
-
-
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-def test_utf_8_with_bom_utf_16_and_utf_32_are_read(tmp_path: Path, encoding: str) -> None:
-    file = tmp_path / "c.yml"
-    file.write_bytes("services:\r\n  web:\r\n    image: x\r\n    environment: {A: größer}\r\n".encode(encoding))
-    tree = load([read_source(str(file))], str(tmp_path), {}).tree
-    assert tree["services"]["web"]["environment"] == {"A": "größer"}
 
 
 def test_env_files_expand_variables_of_the_service_and_of_earlier_files(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ def images(text: str, target: str = "", contexts: tuple[str, ...] = (), **argume
         ("FROM a AS One\nFROM b\nCOPY --from=one /x /\nCOPY --from=0 /x /\nCOPY --from=c:2 /x /", ["a", "b", "c:2"]),
         ("FROM a\nRUN --mount=type=bind,from=b,target=/x \\\n  # why\n\n  --mount=from=c cat /x", ["a", "b", "c"]),
         ("# escape=`\nFROM `\n  a\nRUN echo \\\nCOPY --from=b / /", ["a", "b"]),
-        ("\ufeffARG V=1 W\r\nARG I=a:$V\r\nFROM\t${I}${W:+-x}\r\n", ["a:1"]),
+        ("ARG V=1 W\r\nARG I=a:$V\r\nFROM\t${I}${W:+-x}\r\n", ["a:1"]),
         ("FROM unused AS develop\nFROM a\nRUN seed --from=/data", ["a"]),
         ("FROM a AS for-amd64\nFROM b AS for-arm64\nFROM for-$TARGETARCH$TARGETVARIANT", ["b"]),
         ("FROM a AS a\nFROM a", ["a"]),

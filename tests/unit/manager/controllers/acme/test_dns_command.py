@@ -18,11 +18,20 @@ def program(folder: Path, text: str) -> str:
 
 def test_the_command_gets_the_action_the_record_and_its_variables(tmp_path: Path) -> None:
     command = program(tmp_path, f'echo "$1 $2 $3 $TOKEN" >> {tmp_path}/said')
-    given = variables("# of the provider\nTOKEN = a=b\nnothing\n")
+    given = variables(b"# of the provider\nTOKEN = a=b\nnothing\n")
     for action in ("present", "cleanup"):
         assert asyncio.run(run(command, action, "_acme-challenge.example.com.", "xyz", given)) == ""
     said = (tmp_path / "said").read_text().splitlines()
     assert said == [f"{action} _acme-challenge.example.com. xyz a=b" for action in ("present", "cleanup")]
+
+
+def test_the_secret_may_be_written_for_a_shell_or_on_windows() -> None:
+    secret = b"\xef\xbb\xbfexport A=\"a b\"\r\n  # B=1\r\nexport\tC = '$c'\r\nexport D\r\n"
+    assert variables(secret) == {"A": "a b", "C": "$c"}
+
+
+def test_the_secret_keeps_all_but_one_pair_of_quotes_around_a_value() -> None:
+    assert variables(b'exported=a"\nB=\'"b"\'\nC=a #b\nD=') == {"exported": 'a"', "B": '"b"', "C": "a #b", "D": ""}
 
 
 def test_a_missing_failing_or_hanging_command_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
