@@ -170,7 +170,7 @@ def too_old(typed: Typing, machines: Machines) -> None:
         machine.inside("sh", "-c", IMAGE.format("flota"))
     typed(manager, SERVICE)
     wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 20)
-    install = "apt-get install -qqy /new.deb"
+    install = "apt-get install -qqy -o Dpkg::Use-Pty=0 /new.deb"
 
     def refused(machine: Machine, command: str, words: str) -> str:
         """Return the last printed command."""
@@ -198,7 +198,7 @@ def too_old(typed: Typing, machines: Machines) -> None:
     typed.say("\n# Both stop as the refusal says, and get the package.")
     for machine in all_:
         typed(machine, stop)
-    for machine in all_:
+    for machine in (worker, manager):
         typed(machine, f"{install} >/dev/null")
     wait("the service answers everywhere", lambda: all(map(machines.client.reaches, asked(*all_))), 120)
     runs(manager, "web", "2/2")

@@ -136,7 +136,7 @@ def _refuse_old_daemon(program: Path) -> None:
         lines = [
             f"nothing was changed: this release cannot run beside this node's {running.strip()}",
             f"Install {OLDEST_RELEASE} (commit {OLDEST_COMMIT}) on all nodes first, and run its flota setup.",
-            "Or upgrade all nodes at once, with an outage. Stop every node, managers first, and repeat this command.",
+            "Or upgrade all nodes at once, with an outage. Stop all, managers first. Then run setup, workers first.",
             f"If the other nodes run {OLDEST_RELEASE} or later already, stop only this one.",
             "  systemctl stop flota-handover flota",
         ]

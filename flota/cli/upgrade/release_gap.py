@@ -61,7 +61,7 @@ def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> 
             *(f"  {command}" for command in step),
             "Or upgrade all nodes at once, with an outage. Stop every node, managers first:",
             "  systemctl stop flota-handover flota",
-            "Then install the package on every node:",
+            "Then install the package on every node, workers first:",
             f"  apt install {f'flota={version}' if is_offered else file}",
         ]
     )
