@@ -12,6 +12,7 @@ _MARKS = {
     "UTF-8": (codecs.BOM_UTF8,),
 }
 _EXPORT = re.compile(r"\Aexport\s+")
+_QUOTED = re.compile(r"""(["'])(.*?)\1(?:\s+#.*)?""")
 
 
 def decoded(data: bytes, errors: str = "strict") -> str:
@@ -27,12 +28,13 @@ def decoded(data: bytes, errors: str = "strict") -> str:
 def key_values(data: bytes) -> Iterator[tuple[int, str, str | None]]:
     """Yield the number, key and value of each KEY=VALUE line. A line without = has the value None.
 
-    Blank lines, comments, `export` and the quotes around a value are dropped. Nothing is substituted or unescaped.
+    Blank lines, `export` and the quotes around a value are dropped, and so is a comment on its own line or after
+    quotes. Nothing is substituted or unescaped.
     """
     for number, line in enumerate(decoded(data, "replace").split("\n"), 1):
         key, equals, value = (part.strip() for part in _EXPORT.sub("", line.strip()).partition("="))
-        if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'":
-            value = value[1:-1]
+        if quoted := _QUOTED.fullmatch(value):
+            value = quoted[2]
         if key and not key.startswith("#"):
             yield number, key, value if equals else None
 

@@ -26,7 +26,7 @@ def test_the_command_gets_the_action_the_record_and_its_variables(tmp_path: Path
 
 
 def test_the_secret_may_be_written_for_a_shell_or_on_windows() -> None:
-    secret = b"\xef\xbb\xbfexport A=\"a b\"\r\n  # B=1\r\nexport\tC = '$c'\r\nexport D\r\n"
+    secret = b"\xef\xbb\xbfexport A=\"a b\"\r\n  # B=1\r\nexport\tC = '$c' # why\r\nexport D\r\n"
     assert variables(secret) == {"A": "a b", "C": "$c"}
 
 
