@@ -18,6 +18,7 @@ from flota.base.background import essential, lasting, reason
 from flota.base.logging import configure
 from flota.base.own_memory import disable_core_dumps, shorten_garbage_collection
 from flota.base.unused_memory import collect_cycles, give_back_memory
+from flota.manager.hang_timer import end_process_on_hang
 from flota.manager.process import Manager
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 from flota.rpc.errors import FlotaError
@@ -66,6 +67,8 @@ async def _serve(config: ManagerConfig) -> int:
         except (FlotaError, OSError, ValueError, StorageCorrupt, StorageLocked) as error:
             return child.failed(str(error))
         child.ready()
+        # The timer starts only now, because loading a large store may take longer than a hang.
+        stack.callback(essential(end_process_on_hang(), "the hang timer").cancel)
         giving_back = asyncio.create_task(lasting(give_back_memory, "unused memory"))
         stack.callback(giving_back.cancel)
         collecting = asyncio.create_task(lasting(collect_cycles, "garbage collection"))

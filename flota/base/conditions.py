@@ -48,6 +48,7 @@ class Code(StrEnum):
     BUILD_STALLED = "build-stalled"
     TASK_STUCK = "task-stuck"
     LOG_SET_ASIDE = "manager-log-set-aside"
+    MANAGER_HUNG = "manager-hung"
     CLOCK_SKEW = "clock-skew"
     LOGS_NOT_SHIPPED = "logs-not-shipped"
     LOGS_DROPPED = "logs-dropped"

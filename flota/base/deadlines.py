@@ -117,6 +117,8 @@ MANAGER_ROUND_TRIPS = 4
 SNAPSHOT_STALL_TIMEOUT = 600.0
 # A command outlasts a pause, and the reconnection and election that follow it.
 COMMAND_TIMEOUT = TOLERATED_PAUSE + 5.0
+# A manager is restarted when one turn of its event loop has used this much processor time.
+HANG_SECONDS = 30.0
 # A command that has waited this long tells the user why.
 COMMAND_NOTICE_DELAY = 2.0
 # A write to the Raft log that takes this long is logged and listed.

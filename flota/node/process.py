@@ -18,7 +18,7 @@ import structlog
 
 from flota.base import memory_budgets
 from flota.base.background import cancel
-from flota.base.deadlines import STOP_EXTENSION
+from flota.base.deadlines import HANG_SECONDS, STOP_EXTENSION
 from flota.base.own_memory import ARENAS, TRIM_THRESHOLD
 from flota.rpc.errors import FailedPrecondition
 
@@ -31,6 +31,8 @@ _EXPENDABLE_SCORE = 500
 _OUTPUT_LIMIT = 1.0
 # Gives all children the malloc settings that `limit_heap` applies to the daemon.
 ENVIRONMENT = {"MALLOC_ARENA_MAX": str(ARENAS), "MALLOC_TRIM_THRESHOLD_": str(TRIM_THRESHOLD)}
+# The reason for the exit of a process that its hang timer has ended (manager/hang_timer.py).
+HUNG = f"it computed for {HANG_SECONDS:g} s without answering"
 
 
 class ChildFailed(FailedPrecondition):
@@ -202,6 +204,8 @@ class ChildProcess:
 
 
 def _exit_reason(status: int) -> str:
+    if status == -signal.SIGPROF:
+        return HUNG
     if status < 0:
         with suppress(ValueError):
             return f"killed by {signal.Signals(-status).name}"

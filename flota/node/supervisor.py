@@ -18,7 +18,7 @@ from flota.base import conditions
 from flota.base.background import to_the_end
 from flota.base.backoff import Backoff
 from flota.base.conditions import Code
-from flota.node.process import ChildFailed, ChildProcess, Launch, execute, write_pid_file
+from flota.node.process import HUNG, ChildFailed, ChildProcess, Launch, execute, write_pid_file
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import Unavailable
 
@@ -29,6 +29,8 @@ _MAX_PAUSE = 10.0
 _STABLE = 30.0
 # Seconds without an exit after which a restarted process no longer counts as failing.
 _RECOVERED_AFTER = 90.0
+# Seconds for which a restart after a hang is listed as a problem.
+_HANG_LISTED = 3600.0
 
 Configuration = Callable[[], Message]
 
@@ -168,7 +170,10 @@ class Child:
                     await self._open_channel()
                     if first is not None and not first.done():
                         first.set_result(None)
-                    self.error = f"it ended ({await process.ended()})"
+                    reason = await process.ended()
+                    self.error = f"it ended ({reason})"
+                    if reason == HUNG:
+                        conditions.report(Code.MANAGER_HUNG, f"the {self.name}", reason, after=0, ttl=_HANG_LISTED)
                     if process.failure:
                         self._last_failure, self._failure_until = process.failure, loop.time() + _STABLE
                 finally:

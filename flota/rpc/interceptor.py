@@ -41,6 +41,9 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.node_ports import is_loopback
 
 _LEADER_PAUSE = 0.05
+# A call that has outlived this many leaders may be what stops them, and is not sent to another one.
+_MAX_LOST = 2
+_NOT_REPEATED = f"two leaders stopped answering while they had this request. {Undecided.perhaps}"
 _UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
 
@@ -124,6 +127,9 @@ class Interceptor(grpc.aio.ServerInterceptor):
     def _leader_handler(self, method: Method, handler: Any, metadata: dict[str, Any], router: Router) -> Handler:
         """Return a handler that routes a unary call to the leader, and retries it if the leader changes."""
 
+        # The leaders that were lost while they had this call.
+        lost: set[grpc.aio.Channel] = set()
+
         async def attempt(request: bytes, context: Any) -> bytes:
             stale = ""
             try:
@@ -137,7 +143,13 @@ class Interceptor(grpc.aio.ServerInterceptor):
                     raise
                 channel, stale = None, str(error)
             if channel is not None:
-                return await forward_unary(method, channel, request, context, self._check(method, context, metadata))
+                caller = self._check(method, context, metadata)
+                try:
+                    return await forward_unary(method, channel, request, context, caller)
+                except LeaderLost as error:
+                    if not error.never_sent:
+                        lost.add(channel)
+                    raise
             here: Any = self._answered(method, handler, self._check, metadata, stale=stale, retried=True)
             answer = await here.unary_unary(request, context)
             return encode(handler, answer)
@@ -163,6 +175,9 @@ class Interceptor(grpc.aio.ServerInterceptor):
                         self._admit(method, context, metadata)
                     return await attempt(request, context)
                 except LeaderLost as error:
+                    if len(lost) >= _MAX_LOST:
+                        # Clients repeat a create that fails with UNAVAILABLE.
+                        return await refuse(grpc.StatusCode.DEADLINE_EXCEEDED, _NOT_REPEATED, PERHAPS)
                     undecided = undecided or not (error.never_sent or method.only_reads)
                     if time.monotonic() > limit or not (error.never_sent or repeatable):
                         return await refuse(grpc.StatusCode.UNAVAILABLE, str(router.commit_error() or error), ANSWERED)

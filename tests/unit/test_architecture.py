@@ -56,7 +56,7 @@ ALSO = {
 LAYERS = {
     "flota.manager": """
         memory_usage
-        clock timers time_slicing store raft routing autolock availability task_status watch_loop loop_health
+        clock timers time_slicing store raft routing autolock availability task_status watch_loop loop_health hang_timer
         keyed_controller confirmations quorums
         ca access bootstrap
         scheduler.demand scheduler.failures scheduler.network_partitions scheduler.nodes scheduler.affinity

@@ -89,6 +89,15 @@ LOG_SET_ASIDE = Code(
     "restored. The swarm lacks the changes that only the former log holds.",
     remedy="Check services, secrets and users, and repeat the missing changes by hand. Then remove the former log.",
 )
+MANAGER_HUNG = Code(
+    conditions.Code.MANAGER_HUNG.value,
+    "node",
+    WARNING,
+    meaning="A manager was restarted, because its event loop had used 30 seconds of processor time without turning. "
+    "A paused machine or a slow disk does not cause this. The problem ends after an hour.",
+    remedy=f"This is a defect of flota. Report it with the stack that `{_READ_LOG}` on the node shows, and do not "
+    "repeat the request that preceded it.",
+)
 CLOCK_SKEW = Code(
     conditions.Code.CLOCK_SKEW.value,
     "node",
@@ -211,6 +220,7 @@ _WORDINGS = {
             "the swarm may lack changes from its former log {subject}: {cause}",
             "repeat any missing changes; then on {node}: rm -r {subject}",
         ),
+        _Wording(MANAGER_HUNG, "{subject} was restarted: {cause}", f"on {{node}}: {_READ_LOG}"),
         _Wording(CLOCK_SKEW, "its clock is {cause} the leader's", "on {node} and the leader: timedatectl set-ntp true"),
         _Wording(
             LOGS_NOT_SHIPPED,

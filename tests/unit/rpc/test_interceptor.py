@@ -5,6 +5,7 @@ import dataclasses
 import datetime
 import os
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from flota.rpc.channels import join_channel, local_channel, node_channel
 from flota.rpc.contract import service_paths
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable, Undecided, error_from
 from flota.rpc.forward import CALLER_KEY, ForwardedServices
+from flota.rpc.idempotency import IdempotentCreates
 from flota.rpc.servers import local_server, node_server
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, NEVER_STALE, STALE, stale_reason
 from flota.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
@@ -303,6 +305,36 @@ async def test_a_follower_forwards_calls_with_the_callers_identity(cluster: Clus
             assert isinstance(error_from(caught.value), FailedPrecondition)
             assert error_from(caught.value).reason is Reason.NOT_A_MANAGER
         await server.stop(0)
+
+
+@pytest.mark.parametrize(("losses", "code"), [(1, grpc.StatusCode.OK), (3, grpc.StatusCode.DEADLINE_EXCEEDED)])
+async def test_a_call_is_sent_to_at_most_two_leaders(tmp_path: Path, losses: int, code: grpc.StatusCode) -> None:
+    """The call may be what stops them. The client, which repeats a create by itself, must give up too."""
+    received = []
+
+    async def create(request: bytes, context: Any) -> bytes:
+        received.append(request)
+        if len(received) <= losses:
+            # The next leader has a new channel.
+            router.channel = await stack.enter_async_context(local_channel(f"unix://{tmp_path}/leader"))
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")
+        return b""
+
+    async with AsyncExitStack() as stack:
+        leader = grpc.aio.server()
+        methods = {"CreateService": grpc.unary_unary_rpc_method_handler(create)}
+        leader.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("flota.v1.Control", methods)])
+        leader.add_insecure_port(f"unix://{tmp_path}/leader")
+        router = ToLeader(await stack.enter_async_context(local_channel(f"unix://{tmp_path}/leader")))
+        follower = local_server(tmp_path / "follower", router)
+        add_all(follower)
+        for server in (leader, follower):
+            await server.start()
+            stack.push_async_callback(server.stop, 0)
+        async with local_channel(f"unix://{tmp_path}/follower", [IdempotentCreates()]) as channel:
+            call = control_pb2_grpc.ControlStub(channel).CreateService(control_pb2.CreateServiceRequest())
+            assert await call.code() == code
+    assert len(received) == 2
 
 
 async def test_a_worker_may_not_forward_a_caller_identity(cluster: ClusterPki, address: str) -> None:

@@ -25,7 +25,7 @@ SHORTENED = {
     "flota.manager.problems.rules.past_outages": {"LISTED_FOR": 30.0, "LONG_WITHOUT_LEADER": 10.0},
     "flota.worker.logs.shipping.problems": {"_DROPPED_TTL": 15.0},
     "flota.base.background": {"_RECOVERED_AFTER": 30.0},
-    "flota.node.supervisor": {"_RECOVERED_AFTER": 30.0},
+    "flota.node.supervisor": {"_RECOVERED_AFTER": 30.0, "_HANG_LISTED": 30.0},
     "flota.node.cluster_sync": {"_MAX_RETRY": 10.0},
     "flota.overlay.dns.outages": {"_EXPIRY": 30.0},
     "flota.manager.controllers.features": {"WAY_BACK": 1.0},

@@ -14,3 +14,11 @@ def snapshots_are_read_only(scene):
     scene.flota("swarm", "update", "--snapshot-interval", "10000")
     m1.exec(["umount", snapshots])
     scene.flota("node", "update", "--label-rm", "snapshot", "m1")
+
+
+@row("manager-hung", "conditions", "m1", "the manager was restarted", stage=8, shows="most recent call first")
+def hang_timer_expires(scene):
+    """tests/cluster/manager/test_hangs.py has real hangs."""
+    m1 = scene.nodes["m1"]
+    m1.exec(["sh", "-c", 'kill -s PROF "$(cut -d " " -f 1 /run/flota/manager.pid)"'])
+    yield

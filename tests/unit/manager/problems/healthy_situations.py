@@ -311,6 +311,7 @@ TESTED_ELSEWHERE = {
     "load-balancer-loss": _PROBES,
     "logs-dropped": "unit/worker/logs/test_delivery.py::test_a_request_that_is_too_large_is_split",
     "logs-not-shipped": f"{_NODES}::test_a_collector_that_restarts_is_no_outage",
+    "manager-hung": "cluster/manager/test_hangs.py::test_a_long_start_and_a_blocked_loop_restart_nothing",
     "manager-log-set-aside": "unit/node/test_kept_logs.py::test_an_ordinary_demotion_erases_all_logs",
     "name-server-down": "unit/overlay/dns/test_dns.py::"
     "test_a_fallback_server_that_is_asked_only_for_broken_domains_is_not_reported",
