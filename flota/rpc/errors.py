@@ -11,6 +11,7 @@ from typing import Any
 import grpc
 
 from flota.v1.error_reasons import Reason, reason_from, reason_from_text
+from flota.v1.error_texts import quoted
 
 # The trailers that carry an error's reason, and its names as a JSON object.
 REASON_KEY = "flota-reason"
@@ -36,7 +37,7 @@ class InvalidArgument(FlotaError):
     @classmethod
     def of(cls, field: str, value: object, allowed: str) -> "InvalidArgument":
         """Create an error that names the field, its value, and the allowed values."""
-        return cls(f"invalid {field} {value!r}: {allowed}")
+        return cls(f"invalid {field} {quoted(value)}: {allowed}")
 
 
 class NotFound(FlotaError):

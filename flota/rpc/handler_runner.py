@@ -11,7 +11,9 @@ import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from functools import partial
+from string import printable
 from typing import Any
+from urllib.parse import quote
 
 import grpc
 import grpc.aio
@@ -36,6 +38,7 @@ from flota.rpc.idempotency import IDEMPOTENCY_KEY, set_idempotency_key
 from flota.rpc.staleness import CONSISTENCY_KEY, NEVER_STALE, begin_answer, stale_metadata
 from flota.rpc.trailers import trailers_of
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.error_texts import shortened
 from flota.v1.ids import new_id
 
 _log = structlog.get_logger("rpc")
@@ -43,6 +46,8 @@ _log = structlog.get_logger("rpc")
 # gRPC's size limit in bytes for a remote request, which it reads before authentication. The limit must fit Raft's
 # batches (8 MiB plus one message) and the long lists in nodes' responses.
 LARGEST_TAKEN = 16 << 20
+# A client drops a status and trailers of more than 8 KiB, and reports that instead of the error.
+_LARGEST_STATUS = 6000
 # The size limit for decoding a remote request: the default, and the exceptions by service.
 _LARGEST = 4 << 20
 _LARGEST_OF = {"RaftTransport": LARGEST_TAKEN, "NodeCalls": LARGEST_TAKEN}
@@ -104,9 +109,15 @@ async def _fail(context: Any, method: Method, error: Exception) -> None:
         # gRPC could not send because the caller has disconnected or timed out. That is not a bug in the handler.
         raise error
     if isinstance(error, FlotaError):
-        await context.abort(error.code, str(error), trailers_of(error))
+        await context.abort(error.code, _status_text(str(error)), trailers_of(error))
     _log.exception("call failed", method=method.path)
-    await context.abort(grpc.StatusCode.INTERNAL, f"{type(error).__name__}: {error}")
+    await context.abort(grpc.StatusCode.INTERNAL, _status_text(f"{type(error).__name__}: {error}"))
+
+
+def _status_text(message: str) -> str:
+    """Shorten a message that does not fit into a gRPC status, which escapes each byte that is not ASCII."""
+    fits = len(message) <= _LARGEST_STATUS and len(quote(message, safe=printable, errors="replace")) <= _LARGEST_STATUS
+    return message if fits else shortened(message)
 
 
 def guarded(

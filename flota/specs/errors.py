@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Self, TypeVar
 
+from flota.v1.error_texts import quoted, shortened
+
 T = TypeVar("T")
 Path = tuple[str | int, ...]
 
@@ -18,13 +20,13 @@ class BadValue(ValueError):
     """An invalid value; `allowed` describes valid ones."""
 
     def __init__(self, value: object, allowed: str) -> None:
-        super().__init__(f"{value!r}: {allowed}")
+        super().__init__(f"{quoted(value)}: {allowed}")
         self.value = value
         self.allowed = allowed
 
     def of(self, field: str) -> str:
         """Return the full error message for the named field."""
-        return f"invalid {field} {self.value!r}: {self.allowed}"
+        return f"invalid {field} {quoted(self.value)}: {self.allowed}"
 
 
 class SpecError(ValueError):
@@ -43,7 +45,7 @@ class SpecError(ValueError):
     @classmethod
     def of(cls, path: str | Path, field: str, value: object, allowed: str) -> Self:
         """`field` is a readable name of the field."""
-        return cls(path, f"invalid {field} {value!r}: {allowed}", value, allowed)
+        return cls(path, f"invalid {shortened(field)} {quoted(value)}: {allowed}", value, allowed)
 
 
 class NotSupported(SpecError):

@@ -16,6 +16,7 @@ from flota.specs.services.secret_variables import secrets_in
 from flota.specs.services.task_templates import NodeFacts as NodeFacts
 from flota.specs.services.task_templates import template_data, template_functions
 from flota.templates import Template, TemplateError, UnknownFunction, to_text
+from flota.v1.error_texts import quoted, shortened
 from flota.v1.ids import container_id
 from flota.v1.network_options import HOST
 from flota.v1.objects_pb2 import Task
@@ -140,7 +141,7 @@ def _render_confidential(
         return Template(text, literal=True).render(template_data(task, node), functions)
     except TemplateError as error:
         is_safe = not values or isinstance(error, UnknownFunction)
-        raise BadContainer(f"invalid template in {what}: {error if is_safe else _HIDDEN}") from None
+        raise BadContainer(f"invalid template in {what}: {shortened(str(error)) if is_safe else _HIDDEN}") from None
 
 
 def _has_templates(container: ContainerSpec) -> bool:
@@ -165,4 +166,4 @@ def _render(data: Mapping[str, object], functions: Mapping[str, Callable[..., ob
     try:
         return Template(text, literal=True).render(data, functions)
     except TemplateError as error:
-        raise BadContainer(f"invalid template {text!r} in {what}: {error}") from None
+        raise BadContainer(f"invalid template {quoted(text)} in {shortened(what)}: {shortened(str(error))}") from None

@@ -26,9 +26,14 @@ PORTS = range(1 << 16)
 
 
 def parse_json(text: str | bytes) -> Any:
-    """Parse a client's JSON. Raises ValueError, also if the nesting is too deep."""
+    """Parse a client's JSON. Raises ValueError, also if the nesting is too deep or a string is not Unicode."""
     try:
-        return json.loads(text)
+        value = json.loads(text)
+        # JSON can escape half of a surrogate pair, which no protobuf string can hold.
+        json.dumps(value, ensure_ascii=False).encode()
+        return value
+    except UnicodeEncodeError:
+        raise ValueError("a string has a lone surrogate") from None
     except RecursionError:
         raise ValueError("too many nested levels") from None
 

@@ -4,6 +4,7 @@ import re
 from collections.abc import Mapping
 
 from flota.specs.errors import Path, SpecError
+from flota.v1.error_texts import shortened
 
 # The fields that workers provide to templates. True marks a map with arbitrary keys.
 FIELDS: Mapping[str, Mapping[str, object]] = {
@@ -36,7 +37,7 @@ def check_template(path: str | Path, field: str, text: str, *, reads_secrets: bo
         template.check_fields(sample(FIELDS))
         template.check_functions(SECRET_FUNCTIONS if reads_secrets else ())
     except TemplateError as error:
-        raise SpecError.of(path, field, text, f"it is not a valid template: {error}") from None
+        raise SpecError.of(path, field, text, f"it is not a valid template: {shortened(str(error))}") from None
 
 
 def is_foreign_template(text: str) -> bool:

@@ -15,6 +15,7 @@ from flota.docker_api.backend import Backend
 from flota.docker_api.endpoints import images
 from flota.docker_api.http import Call, answer
 from flota.docker_api.server import application
+from flota.docker_api.translation.fields import parse_json
 from tests.bounded import bounded
 
 MAX_BODY = 16 << 20
@@ -108,3 +109,10 @@ async def test_a_slow_client_may_send_the_rest_of_a_refused_upload(tmp_path: Pat
         await runner.cleanup()
         await backend.close()
         await daemon.stop(None)
+
+
+def test_a_lone_surrogate_is_refused_and_a_pair_is_read() -> None:
+    assert parse_json(rb'{"Name": "\ud83d\ude00"}') == {"Name": "\N{GRINNING FACE}"}
+    for body in (rb'{"Name": "\ud83d"}', rb'{"Labels": {"\ude00": ""}}', b'{"Name": "\xed\xa0\xbd"}'):
+        with pytest.raises(ValueError, match="lone surrogate"):
+            parse_json(body)

@@ -13,6 +13,7 @@ from flota.rpc.auth.tokens import joiner_certificate
 from flota.rpc.channels import join_channel, node_channel
 from flota.rpc.servers import node_server
 from flota.v1 import raft_pb2, raft_pb2_grpc, tasks_pb2, tasks_pb2_grpc
+from flota.v1.control_pb2 import GetNodeRequest
 from tests.addresses import free_address
 from tests.bounded import bounded
 from tests.unit.rpc.servers import MANAGER, WORKER, ClusterPki, add_all, status_of
@@ -20,6 +21,7 @@ from tests.unit.rpc.servers import MANAGER, WORKER, ClusterPki, add_all, status_
 REFUSED, TOO_LARGE = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.RESOURCE_EXHAUSTED
 # An empty message in a repeated field: two bytes on the wire, about sixty in memory.
 EMPTY = b"\x0a\x00"
+LONG_NAME = GetNodeRequest(node_id="é" * 5000).SerializeToString()
 
 
 class Raft(raft_pb2_grpc.RaftTransportServicer):
@@ -64,6 +66,8 @@ async def test_requests_are_limited_to_4_mib_and_not_decoded_before_authorizatio
             ("w1", WORKER, update, EMPTY * ((2 << 20) + 1), TOO_LARGE, "4194306 bytes: 4194304 are allowed"),
             ("m2", MANAGER, get, of_size(4 << 20), grpc.StatusCode.NOT_FOUND, "not found"),
             ("m2", MANAGER, get, of_size((4 << 20) + 1), TOO_LARGE, "4194305 bytes: 4194304 are allowed"),
+            # An error that quotes a long request must still fit into a status.
+            ("m2", MANAGER, get, LONG_NAME, grpc.StatusCode.NOT_FOUND, "not found"),
             ("m2", MANAGER, get, b"\xff", grpc.StatusCode.INVALID_ARGUMENT, f"a request to {get} cannot be read"),
         ):
             async with node_channel(cluster.identity(name, role), address) as channel:
