@@ -47,36 +47,36 @@ class Template:
 
     def __init__(self, text: str, *, literal: bool = False) -> None:
         """Unless `literal`, \\t and \\n become a tab and a newline, as on Docker's command line."""
-        self._nodes = parse_template(text if literal else text.replace("\\t", "\t").replace("\\n", "\n"))
+        self.nodes = parse_template(text if literal else text.replace("\\t", "\t").replace("\\n", "\n"))
 
     def render(self, data: object, functions: Mapping[str, Callable[..., object]] | None = None) -> str:
         """Render `data`, with `functions` added to the built-in ones. Raises TemplateError."""
         output: list[str] = []
-        _Run(data, output, _FUNCTIONS if functions is None else {**_FUNCTIONS, **functions}).nodes(self._nodes, data)
+        _Run(data, output, _FUNCTIONS if functions is None else {**_FUNCTIONS, **functions}).nodes(self.nodes, data)
         return "".join(output)
 
     def fields(self) -> list[str]:
         """Return the top-level fields that the template prints, in order, for a table's header."""
-        return [name for node in self._nodes for name in _fields_of(node)]
+        return [name for node in self.nodes for name in _fields_of(node)]
 
     def calls(self, function: str) -> list[str | None]:
         """The argument of each call of `function`, in any branch; None unless it is a single string literal."""
-        return [_literal_argument(call) for call in _calls_of(self._nodes) if call.name == function]
+        return [_literal_argument(call) for call in _calls_of(self.nodes) if call.name == function]
 
     def argument_counts(self, function: str) -> set[int]:
         """The numbers of arguments with which any branch calls `function`. A piped value is not counted."""
-        return {len(call.arguments) for call in _calls_of(self._nodes) if call.name == function}
+        return {len(call.arguments) for call in _calls_of(self.nodes) if call.name == function}
 
     def check_functions(self, more: Iterable[str] = ()) -> None:
         """Raise UnknownFunction if any branch calls a function that is neither built in nor in `more`."""
         known = [*_FUNCTIONS, *more]
-        for call in _calls_of(self._nodes):
+        for call in _calls_of(self.nodes):
             if call.name not in known:
                 raise UnknownFunction(f"function {call.name!r} not defined{_did_you_mean(call.name, known)}")
 
     def check_fields(self, data: object) -> None:
         """Raise TemplateError for a field that `data` lacks. Skips the bodies of range and with, which rebind dot."""
-        for names in _paths_of(self._nodes):
+        for names in _paths_of(self.nodes):
             _field(data, names)
 
 

@@ -40,6 +40,7 @@ from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
 from flota.manager.operations.slice_meaning import record_slice_meaning
+from flota.manager.operations.spec_limits import check_size, check_template_work
 from flota.manager.operations.volumes import check_volume_options
 from flota.manager.orchestrator.model import gate_status, update_status
 from flota.manager.store import Transaction, tasks_of
@@ -82,10 +83,13 @@ def create_service(
     id: str = "",
     as_given: bytes = b"",
     *,
+    goes_back: bool = False,
     has_passed: bool = False,
     may_defer_ports: bool = False,
 ) -> Service:
     """Create a service, with a random name if `spec` has none. If `id` exists, this is a retry and nothing changes.
+
+    `goes_back`: the spec was stored before, so the limits of new specs do not apply.
 
     `has_passed`: the spec has run before, so its release command does not run again, and it waits for no job.
 
@@ -100,6 +104,8 @@ def create_service(
     name = asked.annotations.name or made_up_name(op.rng, lambda name: tx.services.by_name(name) is not None)
     asked.annotations.name = name
     op.record("CreateService", name)
+    if not goes_back:
+        check_size(tx, asked, None)
     check_service(asked)
     if (holder := tx.services.by_name(name)) is not None:
         raise AlreadyExists.of("service", name, holder.id)
@@ -107,6 +113,8 @@ def create_service(
     _note_explicit_monitors(service, asked, () if has_passed else UPDATE_CONFIGS)
     service.takes_additions = True
     _complete(tx, op, service.spec, None)
+    if not goes_back:
+        check_template_work(tx, service.spec, None)
     _admit(tx, op, service, None)
     service.spec_version.index = op.next_version()
     runs.follow_spec(tx, op, service, None)
@@ -153,6 +161,8 @@ def update_service(
     """
     stored = _stored(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
+    if not goes_back:
+        check_size(tx, spec, stored)
     check_service(spec)
     check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
     if spec.annotations.name != name:
@@ -168,6 +178,8 @@ def update_service(
     _complete(tx, op, changed.spec, stored.spec)
     keep_admins_login(tx, op.caller_in(tx), changed.spec, stored.spec)
     if changed.spec != stored.spec:
+        if not goes_back:
+            check_template_work(tx, changed.spec, stored)
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
     if as_given := _storable(as_given):

@@ -201,7 +201,7 @@ class Store:
                         continue
                 return result
             entry = transaction.to_entry(self._clock.now())
-            if len(entry) > MAX_TRANSACTION_BYTES:
+            if len(entry) > MAX_TRANSACTION_BYTES and len(entry) > MAX_TRANSACTION_BYTES + _allowance(transaction):
                 raise TransactionTooLarge(
                     f"a transaction of {len(entry):,} bytes ({len(transaction.actions)} changes); "
                     f"at most {MAX_TRANSACTION_BYTES:,} are allowed"
@@ -390,6 +390,15 @@ class Store:
             self._memory.replace(recent_events, index)
 
         return replace
+
+
+def _allowance(transaction: Transaction) -> int:
+    """Return the bytes by which a transaction may exceed the limit, so that a stored service can always be changed.
+
+    One change writes a spec up to four times, and cannot be split. Earlier releases accepted specs of half the limit.
+    """
+    replaced = (write.old for write in transaction.writes)
+    return 3 * max((old.ByteSize() for old in replaced if isinstance(old, Service | ServiceHistory | Task)), default=0)
 
 
 def _opened(envelope: Object) -> tuple[str, Any]:

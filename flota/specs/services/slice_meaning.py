@@ -5,22 +5,19 @@ slot keeps the one with which it ran last. A template can name a volume, and ano
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from flota.specs.services.service_tasks import place_of
-from flota.specs.services.task_templates import example_task, expand, has_former_slice
+from flota.specs.services.task_templates import FindFile, example_task, expand, has_former_slice, templates_of
 from flota.specs.sort_keys import slot_order
 from flota.templates import Template, TemplateError
 from flota.v1 import features
-from flota.v1.objects_pb2 import Cluster, Config, Node, Secret, Service, Task, VolumeHome
-from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreSnapshot
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import Mount, TaskState
 
-# Returns the secret or config with the given id.
-FindFile = Callable[[str], Secret | Config | None]
 # `slice X A B` has the same result in all releases.
 _UNAMBIGUOUS_ARGUMENTS = 3
 
@@ -30,20 +27,7 @@ def is_unrecorded(service: Service, find_file: FindFile) -> bool:
     if service.slice_ends:
         return False
     specs = (service.spec.task, service.previous_spec.task)
-    return any(_is_ambiguous(text) for spec in specs for text in _templates(spec, find_file))
-
-
-def _templates(spec: TaskSpec, find_file: FindFile) -> Iterator[str]:
-    container = spec.container
-    yield from (container.hostname, *container.env, *spec.log_driver.options.values())
-    for step in container.pre_start:
-        yield from step.env
-    for mount in container.mounts:
-        yield from (mount.source, mount.target, *mount.volume_labels.values(), *mount.volume_driver.options.values())
-    ids = (*(secret.secret_id for secret in container.secrets), *(config.config_id for config in container.configs))
-    for file in map(find_file, ids):
-        if file is not None and file.spec.template_driver:
-            yield file.spec.data.decode(errors="replace")
+    return any(_is_ambiguous(text) for spec in specs for text in templates_of(spec, find_file))
 
 
 def _is_ambiguous(text: str) -> bool:

@@ -1,14 +1,19 @@
 """The data for templates in a task's spec, as in SwarmKit's template package. Shared by workers and managers."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
 from flota.templates import Row, Strings, Template, TemplateError
-from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.specs_pb2 import ServiceSpec
+from flota.templates.work import TooMuchWork, Work
+from flota.v1.objects_pb2 import Config, Node, Secret, Service, Task
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.task_states import is_maintenance, kind_of_slot, task_name, template_slot
 from flota.v1.types_pb2 import Platform
+
+# Returns the secret or config with the given id.
+FindFile = Callable[[str], Secret | Config | None]
 
 
 @dataclass
@@ -20,6 +25,34 @@ class NodeFacts:
     platform: Platform
     # The node labels stored by the managers, as used in placement constraints.
     labels: Mapping[str, str] = field(default_factory=dict)
+
+
+def templates_of(spec: TaskSpec, find_file: FindFile) -> Iterator[str]:
+    """Yield every text of a task in which templates are expanded."""
+    container = spec.container
+    yield from (container.hostname, *container.env, *spec.log_driver.options.values())
+    for step in container.pre_start:
+        yield from step.env
+    for mount in container.mounts:
+        yield from (mount.source, mount.target, *mount.volume_labels.values(), *mount.volume_driver.options.values())
+    ids = (*(secret.secret_id for secret in container.secrets), *(config.config_id for config in container.configs))
+    for file in map(find_file, ids):
+        if file is not None and file.spec.template_driver:
+            yield file.spec.data.decode(errors="replace")
+
+
+def takes_at_most(steps: int, templates: Iterable[str], labels: Mapping[str, str]) -> bool:
+    """Whether the templates together stay within `steps` in every task of a service with these labels."""
+    work = Work(steps, labels)
+    for text in templates:
+        try:
+            work.add(Template(text, literal=True).nodes)
+        except TemplateError:
+            # An invalid template in a secret or config fails on the worker, before any step.
+            continue
+        except TooMuchWork:
+            return False
+    return True
 
 
 def template_data(task: Task, node: NodeFacts, slot: str = "") -> Row:
@@ -88,7 +121,24 @@ def expand(text: str, task: Task, node: Node | None, slot: str = "") -> str:
         return text
     node = node if node is not None else Node()
     facts = NodeFacts(node.id, node.description.hostname, node.description.platform, node.spec.annotations.labels)
+    return _rendered(text, _Inputs(template_data(task, facts, slot), template_functions(task)))
+
+
+@dataclass(frozen=True)
+class _Inputs:
+    """All that a template's result depends on besides its text, as the key of a cache."""
+
+    data: Row
+    functions: Mapping[str, Callable[..., object]]
+
+    def __hash__(self) -> int:
+        return hash((self.data["Service"]["ID"], self.data["Node"]["ID"], *self.data["Task"].values()))
+
+
+# The leader's loops ask for the same expansion dozens of times.
+@lru_cache(maxsize=64)
+def _rendered(text: str, inputs: _Inputs) -> str:
     try:
-        return Template(text, literal=True).render(template_data(task, facts, slot), template_functions(task))
+        return Template(text, literal=True).render(inputs.data, inputs.functions)
     except TemplateError:
         return ""

@@ -135,5 +135,5 @@ def _recreate(tx: Transaction, op: Operation, run: StackRun, member: Release.Mem
         service = tx.services.get(other.id) if other.left else None
         if service is not None and written_storage(service.spec) & written_storage(spec):
             raise _Left(f"it was removed, and {other.name} has written to its volume")
-    member.id = services.create_service(tx, op, spec, has_passed=True).id
+    member.id = services.create_service(tx, op, spec, goes_back=True, has_passed=True).id
     return f"Creating service {member.name} again"

@@ -32,7 +32,9 @@ def write(
         case "service" if updates:
             return _update_service(tx, op, change, warn)
         case "service":
-            return services.create_service(tx, op, change.service, has_passed=change.has_run)
+            return services.create_service(
+                tx, op, change.service, goes_back=change.goes_back, has_passed=change.has_run
+            )
         case "network" if change.action == CREATE:
             networks.create_network(tx, op, change.network)
         case "secret" if updates:
