@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from flota.stacks.plan import Change
 
-_KEY = re.compile(r"ports\[(.+)\]\.(.+)")
+_KEY = re.compile(r"ports\[(.+)\]\.(.+)", re.DOTALL)
 
 
 def condensed(changes: Sequence[Change]) -> list[Change]:

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from flota.base import small_files
 
-_DELETED_LIBRARY = re.compile(rb"\.so\b[^/\n]* \(deleted\)$", re.MULTILINE)
+_DELETED_LIBRARY = re.compile(rb"\.so\b[^/\n]{0,255} \(deleted\)$", re.MULTILINE)
 
 
 def version(path: str | None) -> str:

@@ -27,7 +27,7 @@ NO_NODE = "node.id==moved"
 _SERVICE_LABEL = "com.docker.swarm.service.name"
 _ENDED = ("complete", "failed")
 _GONE = (*_ENDED, "shutdown", "rejected", "orphaned", "remove")
-_TEMPLATE = re.compile(r"\{\{.*?\}\}")
+_TEMPLATE = re.compile(r"\{\{(?:(?!\{\{).)*?\}\}")
 _PASSWORD = re.compile(r"\b(pass(?:word)?2?|secret)=[^,]*")
 
 

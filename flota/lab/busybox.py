@@ -53,7 +53,7 @@ def executable() -> Path:
 
 def _libraries(program: Path) -> list[str]:
     """Return the paths of a program's loader and shared libraries. A static program has none."""
-    return re.findall(r"(/\S+) \(0x", blocking_programs.run(["ldd", str(program)], timeout=60).output)
+    return re.findall(r"(?<!\S)(/\S+) \(0x", blocking_programs.run(["ldd", str(program)], timeout=60).output)
 
 
 def _layer(busybox: Path) -> bytes:

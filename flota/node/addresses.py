@@ -35,7 +35,7 @@ _IFREQ = struct.Struct("16s4x4s16x")
 # The ioctl for an interface's MTU, which is returned as an int in place of the sockaddr_in.
 _SIOCGIFMTU = 0x8921
 # The last label of a DNS name is not a number (RFC 1123, 2.1).
-_NAME = re.compile(r"([A-Za-z0-9_-]+\.)*[A-Za-z0-9_-]*[A-Za-z][A-Za-z0-9_-]*\.?")
+_NAME = re.compile(r"([A-Za-z0-9_-]+\.)*[0-9_-]*[A-Za-z][A-Za-z0-9_-]*\.?")
 # For each address that `hosts` returns: its flag, and the NodeRecord field with its interface.
 _USES = (
     ("--advertise-addr", "advertise_interface"),

@@ -58,7 +58,7 @@ _COLUMNS = (
     *(f"hrsp_{one}xx" for one in range(1, 6)),
 )
 _STATISTICS = f"# {','.join(_COLUMNS)}\nb,BACKEND{',1' * (len(_COLUMNS) - 2)}\n"
-_LABEL = re.compile(r'(\w+)="')
+_LABEL = re.compile(r'\b(\w+)="')
 
 
 class _Registry(CollectorRegistry):

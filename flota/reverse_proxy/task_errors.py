@@ -11,7 +11,7 @@ from collections import Counter
 _ERRORS = ("{ status 500 502 504 506:599 }", "{ status 503 } !{ res.fhdr(retry-after) -m found }")
 TABLE = "stick-table type string len 128 size 100k store http_req_cnt"
 COMMAND = "show table door"
-_ENTRY = re.compile(r" key=([0-9]+)/(\S+) .* http_req_cnt=([0-9]+)")
+_ENTRY = re.compile(r" key=([0-9]+)/(\S+) (?:(?! key=).)* http_req_cnt=([0-9]+)")
 
 
 def rule(from_task: str) -> str:

@@ -90,7 +90,7 @@ class Branch:
 
 Node = Text | Pipeline | Branch
 
-_ACTION = re.compile(r"\{\{(-(?=\s))?(.*?)((?<=\s)-)?\}\}", re.DOTALL)
+_ACTION = re.compile(r"\{\{(-(?=\s))?(.*?)((?<=\s)-)?(\}\}|\Z)", re.DOTALL)
 _TOKEN = re.compile(
     r"""\s*(?:
     (?P<string>"(?:[^"\\]|\\.)*"|`[^`]*`) |
@@ -124,6 +124,8 @@ def _split(text: str) -> list[str | list[tuple[str, str]]]:
     parts: list[str | list[tuple[str, str]]] = []
     position, trim = 0, False
     for match in _ACTION.finditer(text):
+        if not match[4]:
+            raise TemplateError("unclosed {{")
         before = text[position : match.start()]
         before = before.lstrip() if trim else before
         parts.append(before.rstrip() if match[1] else before)
@@ -131,8 +133,6 @@ def _split(text: str) -> list[str | list[tuple[str, str]]]:
             parts.append(_tokens(match[2]))
         position, trim = match.end(), bool(match[3])
     rest = text[position:]
-    if "{{" in rest:
-        raise TemplateError("unclosed {{")
     parts.append(rest.lstrip() if trim else rest)
     return parts
 

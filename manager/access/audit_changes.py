@@ -61,8 +61,8 @@ PUBLIC_TEXT = frozenset(f"flota.v1.{name}" for name in _PUBLIC_TEXT.split())
 URLS = frozenset(f"flota.v1.{name}" for name in ("FollowSpec.url", "BackupTarget.url", "ClusterSpec.registry_mirrors"))
 _ENVIRONMENT, _LABELS = "flota.v1.ContainerSpec.env", "flota.v1.Annotations.labels"
 _CREDENTIALS = (
-    (re.compile(r"://\S*@"), "://***@"),
-    (re.compile(r"(://[^\s?]*)\?[^\s']+"), r"\1?***"),
+    (re.compile(r"(?<!\S)((?>\S*?://))\S*@"), r"\1***@"),
+    (re.compile(r"(://(?:(?!://)[^\s?])*+)\?[^\s']+"), r"\1?***"),
     (re.compile(r"'[^\s'/:]+:[^\s'/]*@(?!sha256:)"), "'***@"),
 )
 

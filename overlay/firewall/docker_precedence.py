@@ -14,7 +14,7 @@ from flota.overlay.kernel import libnftables
 
 # Docker creates these before it starts a container. Its bridges also show it if it uses legacy iptables.
 _DOCKER_BRIDGE = re.compile(r"docker0|docker_gwbridge|br-[0-9a-f]{12}")
-_DOCKER_RULES = re.compile(r"^\s*(chain DOCKER|table \w+ docker)", re.MULTILINE)
+_DOCKER_RULES = re.compile(r"^[ \t]*(chain DOCKER|table \w+ docker)", re.MULTILINE)
 # A restart of Docker can remove its bridges and rules. The new rules would take ports until flota has noticed them.
 _RESTART_SECONDS = 60.0
 

@@ -18,7 +18,7 @@ from flota.v1.network_policy import Entry, parse_entry
 TABLE = "flota-policy"
 # The maximum number of (sender, port) counters that the kernel keeps between two readings.
 _MAX_COUNTED = 4096
-_COUNTED = re.compile(r"([0-9a-f.:]+) \. (\w+) \. (\d+) counter packets (\d+)")
+_COUNTED = re.compile(r"(?<![0-9a-f.:])([0-9a-f.:]+) \. (\w+) \. (\d+) counter packets (\d+)")
 # Without /etc/protocols, nftables lists numbers.
 _PROTOCOLS = {"6": "tcp", "17": "udp", "132": "sctp"}
 _FAMILIES = {4: "ip", 6: "ip6"}

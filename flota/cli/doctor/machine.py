@@ -96,7 +96,7 @@ def versions(machine: Machine) -> Iterator[Finding]:
     yield ok("versions", f"Python {python}")
     for name, command, least in _PROGRAMS:
         status, output = machine.run(command.split())
-        match = re.search(r"(\d+)\.(\d+)(?:\.(\d+))?", output)
+        match = re.search(r"(?<!\d)(\d+)\.(\d+)(?:\.(\d+))?", output)
         if status or match is None:
             yield failure(
                 "versions", f"{name} does not run", f"apt-get install {'nftables' if name == 'nft' else name}"

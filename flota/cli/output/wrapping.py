@@ -11,7 +11,7 @@ _SHELL_WORD = r"""\s*(?:'[^']*'|"[^"]*"|\S)+"""
 _PROGRAM = r"(?:flota|docker|sudo|apt|systemctl|journalctl|sysctl|ufw|ip6?tables|nft|firewall-cmd) "
 # A command stands after an indentation, an arrow, or a label and a gap.
 _COMMAND_LINE = rf"(?:\s+(?:→ )?|.*:  +){_PROGRAM}"
-_FINAL_COMMAND = r"(.*\S:) (flota [a-z-]+ (?:(?![,.] )[^;()])*)"
+_FINAL_COMMAND = r"^(.*\S:) (flota [a-z-]+ (?:(?![,.] )[^;()])*)"
 # Up to a semicolon outside quotes. An apostrophe in a word opens none.
 _STEP = r"""(?:(?<!\w)'[^']*'|"[^"]*"|[^;]|;(?! ))+"""
 _CONTINUED = " \\"

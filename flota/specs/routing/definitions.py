@@ -60,7 +60,7 @@ def _parse(data: bytes) -> object:
         text = data.decode("utf-8-sig")
         if re.search(r"^[^#\n]*\{\{", text, re.MULTILINE):
             raise ValueError("templates ({{ … }}) are not supported")
-        if re.search(r"^\s*\[(http|tcp|tls|entryPoints)\b", text, re.MULTILINE | re.IGNORECASE):
+        if re.search(r"^[ \t]*\[(http|tcp|tls|entryPoints)\b", text, re.MULTILINE | re.IGNORECASE):
             return tomllib.loads(text)
         if len(re.findall(r"<<\s*:", text)) > _DEEPEST:
             raise ValueError(f"at most {_DEEPEST} merge keys are supported")

@@ -62,7 +62,7 @@ _CONTAINER_FIELDS = (
 )  # fmt: skip
 TAG_FIELDS = ("ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName", *_CONTAINER_FIELDS)
 _TEMPLATES = ("tag", "loki-external-labels")
-_FIELD = re.compile(r"\{\{[^}]*?\.(\w+)")
+_FIELD = re.compile(r"\{\{(?:(?!\{\{)[^}])*?\.(\w+)")
 _SWITCHES = {"": False, "true": True, "1": True, "t": True, "false": False, "0": False, "f": False}
 _UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 _LABEL = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*=[^=]*")
