@@ -4,8 +4,8 @@
 
 Needs root, for a temporary network namespace, and Debian's haproxy, wrk, nghttp2-client and curl. nginx, Caddy and
 Traefik are included if they are installed. All proxies run in front of the same three backend servers and are loaded in
-turn. Each proxy may keep its backend connections alive, speaks HTTP/1.1 to them and has one thread per CPU. The
-backends are HAProxy too, and answer immediately.
+turn. Each proxy may keep its backend connections alive, speaks HTTP/1.1 to them and has one thread per CPU, except
+flota's with HAProxy 2.6. The backends are HAProxy too, and answer immediately.
 
 Every proxy gets GET requests by HTTP/1.1. flota, Caddy and Traefik also get POST requests of 100 bytes, both methods by
 HTTP/2 with TLS, and uploads from a distance (uploads.py).

@@ -4,7 +4,7 @@
 -- Every request gets a filter, and each callback costs several microseconds. A filter therefore has no callbacks until
 -- the action `watch_end` gives it some, for a response that needs them (frontends.py).
 
-local INVALID_STATUS = 99
+local INVALID_STATUS, ALL_BYTES = 99, 0x7fffffff
 -- Each request's filter, by the coroutine that runs both `new` and the request's actions.
 local filters = setmetatable({}, { __mode = "k" })
 -- HAProxy looks here once to learn which callbacks a filter may have.
@@ -16,7 +16,7 @@ function CutOff.new()
     return made
 end
 
--- Without this callback, HAProxy forwards no data.
+-- Without this callback, HAProxy forwards no data. A filter has ALL_BYTES instead, which HAProxy takes for its result.
 function CutOff.http_payload() end
 
 -- The response is complete.
@@ -36,7 +36,7 @@ core.register_filter("cut_off", CutOff, function(class) return class end)
 
 core.register_action("watch_end", { "http-res" }, function(txn)
     local own = filters[coroutine.running()]
-    own.http_payload, own.http_end, own.end_analyze = CutOff.http_payload, CutOff.http_end, CutOff.end_analyze
+    own.http_payload, own.http_end, own.end_analyze = ALL_BYTES, CutOff.http_end, CutOff.end_analyze
     -- The second reply is never sent. It restores the status for the log and the statistics.
     own.replies = { INVALID_STATUS, txn.f:status() }
     filter.register_data_filter(own, txn.res)
