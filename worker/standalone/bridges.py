@@ -32,6 +32,7 @@ from flota.worker.standalone import addresses, subnets
 from flota.worker.standalone.network_attachments import NetworkAttachments
 from flota.worker.standalone.records import Records
 
+_LONGEST_NAME = 255
 _log = structlog.get_logger("containers")
 
 
@@ -176,6 +177,8 @@ class Bridges:
             name = spec.annotations.name
             if not name.strip():
                 raise InvalidArgument(f"invalid name {name!r}: a network has to have one")
+            if len(name) > _LONGEST_NAME:
+                raise InvalidArgument.of("name", name, f"at most {_LONGEST_NAME} characters are allowed")
             if name in self._names():
                 raise AlreadyExists(f"network with name {name} already exists")
             made = Network(id=secrets.token_hex(32), spec=spec, local=True)

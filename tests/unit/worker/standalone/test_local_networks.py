@@ -83,3 +83,9 @@ def test_an_address_is_assigned_only_once() -> None:
     taken |= {ip_address(f"192.168.1.{number}") for number in (66, 67)}
     with pytest.raises(ResourceExhausted, match=r"^no available IPv4 addresses on this network: lan$"):
         list(choose(made, (), taken))
+
+
+async def test_the_name_of_a_bridge_network_is_limited(networks: Bridges) -> None:
+    with pytest.raises(InvalidArgument, match="at most 255 characters"):
+        await networks.create(NetworkSpec(driver={"name": "bridge"}, annotations={"name": "n" * 256}))
+    await networks.create(NetworkSpec(driver={"name": "bridge"}, annotations={"name": "n" * 255}, ipam=[SUBNET]))
