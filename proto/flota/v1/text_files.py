@@ -12,7 +12,7 @@ _MARKS = {
     "UTF-8": (codecs.BOM_UTF8,),
 }
 _EXPORT = re.compile(r"\Aexport\s+")
-_QUOTED = re.compile(r"""(["'])(.*?)\1(?:\s+#.*)?""")
+_QUOTED = re.compile(r"""(["'])(.*?)\1(?:\s+#.*)?""", re.DOTALL)
 
 
 def decoded(data: bytes, errors: str = "strict") -> str:
