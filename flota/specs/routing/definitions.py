@@ -13,6 +13,7 @@ from functools import lru_cache
 
 from flota.specs.errors import SpecError
 from flota.specs.syntax.traefik import Sections
+from flota.v1.text_files import decoded
 
 # The maximum file size, kept small because managers parse the file on the event loop that carries heartbeats.
 LARGEST = 32 << 10
@@ -57,7 +58,7 @@ def _parse(data: bytes) -> object:
     from flota.specs.syntax.yaml_depth import limited_parser
 
     try:
-        text = data.decode("utf-8-sig")
+        text = decoded(data)
         if re.search(r"^[^#\n]*\{\{", text, re.MULTILINE):
             raise ValueError("templates ({{ … }}) are not supported")
         if re.search(r"^[ \t]*\[(http|tcp|tls|entryPoints)\b", text, re.MULTILINE | re.IGNORECASE):

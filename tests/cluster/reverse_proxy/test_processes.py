@@ -13,9 +13,11 @@ import pytest
 
 from flota.base import conditions, memory_budgets
 from flota.base.conditions import Conditions
+from flota.base.http_requests import get_from
 from flota.reverse_proxy import capacity, self_check
 from flota.reverse_proxy import haproxy as module
 from flota.reverse_proxy.admin import ask
+from flota.reverse_proxy.frontends import PROBE_HOST
 from tests.cluster.reverse_proxy.loopback import service, state_of
 from tests.cluster.waiting import wait_until
 
@@ -48,6 +50,11 @@ def test_only_the_newest_replaced_processes_keep_their_connections(front, progra
         for one in visitors[:3]:
             with pytest.raises(ConnectionError):
                 front.ask("a.test/", over=one)
+
+
+def test_the_proxy_answers_the_request_that_checks_it(front, program):
+    front.serve(routed(program))
+    assert front.run(get_from(("127.0.0.1", front.ports[False]), "/", PROBE_HOST)).status == 204
 
 
 def test_a_proxy_at_its_connection_limit_is_reported(front, program, monkeypatch):
