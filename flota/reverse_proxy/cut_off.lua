@@ -24,11 +24,12 @@ function CutOff:http_end()
     self.end_analyze = nil
 end
 
--- HAProxy calls this again after each reply.
+-- `done` raises an error, after which HAProxy would keep the stream of a client that has left until a timeout.
 function CutOff:end_analyze(txn, channel)
-    local status = channel:is_resp() and table.remove(self.replies, 1)
-    if status then
-        txn:done({ status = status })
+    if channel:is_resp() then
+        pcall(txn.done, txn, { status = INVALID_STATUS })
+        -- This reply is never sent. It restores the status for the log and the statistics.
+        pcall(txn.done, txn, { status = self.status })
     end
 end
 
@@ -37,7 +38,6 @@ core.register_filter("cut_off", CutOff, function(class) return class end)
 core.register_action("watch_end", { "http-res" }, function(txn)
     local own = filters[coroutine.running()]
     own.http_payload, own.http_end, own.end_analyze = ALL_BYTES, CutOff.http_end, CutOff.end_analyze
-    -- The second reply is never sent. It restores the status for the log and the statistics.
-    own.replies = { INVALID_STATUS, txn.f:status() }
+    own.status = txn.f:status()
     filter.register_data_filter(own, txn.res)
 end)

@@ -74,7 +74,10 @@ def test_cancelled_requests_leave_their_slots_to_other_routes(front: ReverseProx
     monkeypatch.setattr(capacity, "max_connections", lambda: 5)
     front.serve(state_of([service("hung", "a.test", port=task), service("other", "b.test", port=task)]))
     for method, way in 6 * WAYS:
-        give_up(front, "a.test/hang", method, way)
+        for path in ("hang", "events"):
+            # The first request leaves an idle connection. A new one has a timer that would end a forgotten stream.
+            assert front.ask("a.test").status == 200
+            give_up(front, f"a.test/{path}", method, way)
     assert front.ask("b.test", "POST").status == 200
 
 
