@@ -57,10 +57,10 @@ ADDRESS_OPTIONS = frozenset({"syslog-address", "gelf-address", "fluentd-address"
 SIZE_OPTIONS = ("max-size", "cache-max-size")
 FORMATS = ("rfc3164", "rfc5424", "rfc5424micro")
 # The fields that a tag template may use.
-_CONTAINER_FIELDS = (
-    "Hostname", "Command", "ContainerID", "ContainerName", "ContainerImageID", "ContainerImageName", "ContainerLabels",
+TAG_FIELDS = (
+    "ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName", "Hostname", "Command", "ContainerID",
+    "ContainerName", "ContainerImageID", "ContainerImageName", "ContainerLabels",
 )  # fmt: skip
-TAG_FIELDS = ("ID", "FullID", "Name", "ImageID", "ImageFullID", "ImageName", "DaemonName", *_CONTAINER_FIELDS)
 _TEMPLATES = ("tag", "loki-external-labels")
 _FIELD = re.compile(r"\{\{(?:(?!\{\{)[^}])*?\.(\w+)")
 _SWITCHES = {"": False, "true": True, "1": True, "t": True, "false": False, "0": False, "f": False}
@@ -104,12 +104,6 @@ def check(driver: Driver) -> None:
             _tried(option, read, option, options[option])
     for option, check in _TOGETHER.get(driver.name, {}).items():
         _tried(option, check, options)
-
-
-def uses_container_fields(driver: Driver) -> bool:
-    """Whether a template has a field that workers before release 0.6.0 refuse."""
-    fields = (field for option in _TEMPLATES for field in _FIELD.findall(driver.options.get(option, "")))
-    return driver.name != NONE and any(field in _CONTAINER_FIELDS for field in fields)
 
 
 def collector_options(driver: str, options: Mapping[str, str]) -> dict[str, str]:

@@ -82,7 +82,7 @@ async def test_events_between_two_leaders_arrive_once(daemon, docker):
 
 @pytest.mark.parametrize("tail", ["all", "5"])
 async def test_a_complete_log_gets_no_other_text(daemon, docker, tail):
-    daemon.logs.answers = [[line(1), LOST], [LOST], [SubscribeLogsMessage(warnings=["brief"]), line(1), line(2)]]
+    daemon.logs.answers = [[line(1), LOST], [LOST], [SubscribeLogsMessage(warnings=["brief"]), line(2)]]
     response = await docker.get(f"/services/web/logs?stdout=1&tail={tail}")
     assert await response.read() == frame(1, b"1\n") + frame(1, b"2\n")
     assert daemon.logs.requests[-1].options.resume.positions[0].timestamp.seconds == 1

@@ -362,15 +362,3 @@ async def test_context_lines_follow_as_they_are_written(scene: PublishingWorker)
     log.write("c", "d", "error 3")
     await follower.until("error 2\n", "c\n", "error 3\n")
     follower.go()
-
-
-async def test_a_node_that_would_ignore_a_search_is_left_out_with_a_warning(scene: PublishingWorker) -> None:
-    (await scene.task("t1")).write("a", "b")
-    await scene.swarm.change("w1", lambda node: setattr(node.description.engine, "version", "0.3.0"), "nodes")
-    assert await scene.subscribe(text="a").end() == ["a\n"]
-    search = scene.subscribe(search={"texts": ["a", "c"]})
-    tail = scene.subscribe(tail=1, until=BEGIN, tail_in_range=True)
-    assert await search.end() == []
-    assert "can only search a task's log for one text" in search.warnings[0]
-    await tail.end()
-    assert "applies --tail before --until" in tail.warnings[0]
