@@ -12,7 +12,7 @@ from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.features import LEVEL
 from tests.cluster.labs import lab_up
 from tests.cluster.problems.frame import ProblemLab
-from tests.cluster.problems.rows.services import follow
+from tests.cluster.problems.rows.services import follow, serve_git
 from tests.cluster.reverse_proxy.swarms import HAPROXY
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
@@ -79,7 +79,9 @@ def _upgraded(folder):
         upgrade(previous, 4)
         busybox.write_archive(folder / "busybox.tar")
         m1.flota("image", "load", "-i", str(folder / "busybox.tar"))
-        follow(ProblemLab(lab, folder, []), "legacy", 9418, more="environment: [MODE=$UNSET]")
+        scene = ProblemLab(lab, folder, [])
+        follow(scene, "legacy", 9418, more="environment: [MODE=$UNSET]")
         upgrade(Path(sys.prefix), LEVEL)
+        serve_git(scene, "legacy", 9418)
         w1.flota("swarm", "join", "--token", m1.flota("swarm", "join-token", "-q", "worker").strip(), m1.address)
         yield lab

@@ -144,14 +144,20 @@ def unreadable_repository(scene):
     away.rename(served)
 
 
-def follow(scene, name, port, flota=None, more="init: false"):
-    repository, server = Repository(scene.folder / f"git-{name}/{name}"), scene.nodes["m1"]
-    repository.commit({"compose.yml": STACK.format(more=more)})
+def serve_git(scene, name, port):
+    """Serve a stack's repository from m1, and return its URL."""
+    server = scene.nodes["m1"]
     place = (f"--listen={server.address}", f"--port={port}", f"--base-path={scene.folder}/git-{name}")
     server.exec(["git", "daemon", "--detach", "--export-all", *place])
     url = f"git://{server.address}:{port}/{name}"
     wait_until(lambda: not server.exec(["git", "ls-remote", url], check=False).returncode, "git serves", step=0.3)
-    (flota or scene.flota)("stack", "follow", name, "--git", url, "--every", "5s")
+    return url
+
+
+def follow(scene, name, port, flota=None, more="init: false"):
+    repository = Repository(scene.folder / f"git-{name}/{name}")
+    repository.commit({"compose.yml": STACK.format(more=more)})
+    (flota or scene.flota)("stack", "follow", name, "--git", serve_git(scene, name, port), "--every", "5s")
     return repository
 
 
