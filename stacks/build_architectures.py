@@ -27,8 +27,6 @@ class Swarm:
     nodes: Sequence[Node] = ()
     # The placements of the stack's existing services, by name.
     placements: Mapping[str, Placement] = field(default_factory=dict)
-    # Whether all managers know ContainerSpec.image_variants.
-    has_variants: bool = True
 
 
 def architectures_for(spec: ServiceSpec, swarm: Swarm, *, only_active: bool = False) -> set[str]:
@@ -53,7 +51,7 @@ def targets(stack: Stack, swarm: Swarm, images: Mapping[str, Iterable[str]]) -> 
 
     `images` are the images that each build's Dockerfile uses. Raises ComposeError if builds need each other.
     """
-    if not swarm.nodes or not swarm.has_variants:
+    if not swarm.nodes:
         return {one.service: {swarm.own: True} for one in stack.builds}
     found: dict[str, dict[str, bool]] = {one.service: {} for one in stack.builds}
 

@@ -1,7 +1,6 @@
 """Reads a ReadCommitRequest from standard input and writes a ReadCommitResponse to standard output.
 
-With `--lines`, each message is a line of base64. After a response with `needs_build`, the manager sends a request that
-has only `socket`. During an upgrade, a manager of release 0.3.0 still sends one plain message to each process.
+Each message is a line of base64. After a response with `needs_build`, the manager sends a request with only `socket`.
 """
 
 import asyncio
@@ -29,11 +28,7 @@ def main() -> None:
     signal.alarm(_LIFE)
     # Background work must not delay the node's worker or proxy.
     os.setpriority(os.PRIO_PROCESS, 0, 10)
-    if "--lines" in sys.argv:
-        _send(asyncio.run(read_commit(_receive(), _ask_for_socket)))
-    else:
-        request = ReadCommitRequest.FromString(sys.stdin.buffer.read())
-        sys.stdout.buffer.write(asyncio.run(read_commit(request)).SerializeToString())
+    _send(asyncio.run(read_commit(_receive(), _ask_for_socket)))
 
 
 def _receive() -> ReadCommitRequest:

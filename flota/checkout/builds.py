@@ -102,7 +102,7 @@ def supplied_builds(stack: Stack, accepted: Stack | None, checkout: Checkout, re
 
 
 def _swarm(request: ReadCommitRequest) -> Swarm:
-    return Swarm(normal_architecture(os.uname().machine), request.nodes, request.placements, request.has_variants)
+    return Swarm(normal_architecture(os.uname().machine), request.nodes, request.placements)
 
 
 def _with_commit(one: Build, commit: str) -> Build:

@@ -32,7 +32,7 @@ from flota.stacks.compose.interpolation import unset_except, unset_warning
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.compose.tree import Map, Place
 from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES
-from flota.stacks.encrypted_variables import encrypted_variables, hide_variables
+from flota.stacks.encrypted_variables import hide_variables
 from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import Stack
 from flota.stacks.translation.relative_mounts import translate_with_files
@@ -49,7 +49,6 @@ _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grp
 _MAX_NAMED = 8
 _ALTERNATIVE = re.compile(r"\$\{\w+:?\+")
 _BUILD_FAILED = "the build failed: "
-_PLAIN_VARIABLES = "viewers can read the variables from encrypted files until a commit after all nodes are upgraded"
 
 
 class _NoBuilder(Exception):
@@ -82,9 +81,7 @@ async def read_commit(
     answer, output = ReadCommitResponse(), BuildOutput()
     try:
         _keep_logins(request.registry_logins, private)
-        # A manager of release 0.3.0 starts a second process to build the commit that the first has fetched.
-        if not (request.socket and checkout.top.exists()):
-            await checkout.fetch(request.commit or f"refs/heads/{spec.branch}")
+        await checkout.fetch(request.commit or f"refs/heads/{spec.branch}")
         await checkout.fill()
         stack = _load(request, checkout, output, answer)
         supplied: set[str] = set()
@@ -248,10 +245,7 @@ def _load(
             )
             refused = unset_except(project.unset, request.allowed_unset)
             check_variables(request, {name: answer.unset_variables[name] for name in refused})
-            if not request.keeps_plain_variables:
-                warnings += hide_variables(project.tree, request.name)
-            elif any(encrypted_variables(project.tree)):
-                warnings.append(_PLAIN_VARIABLES)
+            warnings += hide_variables(project.tree, request.name)
             stack = translate_with_files(project, request.name, folder, checkout, request.storage, building=True)
         except ComposeError as error:
             if os.path.basename(error.file) not in encrypted:

@@ -13,8 +13,7 @@ from flota.client.stacks.building import check_architecture, dockerfile_of, run_
 from flota.client.stacks.inventory import services_of
 from flota.stacks.build_architectures import Swarm
 from flota.stacks.errors import ComposeError
-from flota.v1 import features
-from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
+from flota.v1.control_pb2 import ListNodesRequest
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.platforms import architecture_in, is_mixed, normal_architecture
@@ -79,8 +78,7 @@ async def _swarm(session: Session, stack: str) -> Swarm:
     if not is_mixed(nodes):
         return Swarm(own)
     placements = {one.spec.annotations.name: one.spec.task.placement for one in await services_of(session, stack)}
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    return Swarm(own, nodes, placements, features.supports(cluster, features.IMAGE_VARIANTS))
+    return Swarm(own, nodes, placements)
 
 
 def print_output(output: bytes) -> None:

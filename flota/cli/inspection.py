@@ -48,9 +48,8 @@ async def inspect_each(
 
 
 async def uses_of(session: Session, kind: str, *references: str) -> list[str]:
-    """Return what uses an object, such as "service web". The list is empty if the leader runs an earlier release."""
-    from flota.client.compat.calls import unless_unimplemented
-    from flota.v1.control_pb2 import ListUsesRequest, ListUsesResponse
+    """Return what uses an object, such as "service web"."""
+    from flota.v1.control_pb2 import ListUsesRequest
 
-    call = session.control.ListUses(ListUsesRequest(kind=kind, references=references))
-    return [f"{use.kind} {use.name}".strip() for use in (await unless_unimplemented(call, ListUsesResponse())).uses]
+    answer = await session.control.ListUses(ListUsesRequest(kind=kind, references=references))
+    return [f"{use.kind} {use.name}".strip() for use in answer.uses]

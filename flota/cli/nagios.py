@@ -10,7 +10,6 @@ import grpc
 from flota.cli.output.problems import acknowledgement_line, consequence_lines, problem_line
 from flota.cli.output.screen import escaped
 from flota.cli.session import Session, with_session
-from flota.client.compat.problems import EARLIER_RELEASE
 from flota.client.errors import ClientError
 from flota.client.problems import list_problems
 from flota.client.session import failure_of
@@ -57,7 +56,6 @@ def result(listed: Sequence[Problem]) -> tuple[int, list[str]]:
     summary = ", ".join(f"{counts[word]} {word}" for word in _COUNTED if counts[word]) or "no problems"
     if state != OK:
         summary += f": {problems[0].text}"
-    summary += "".join(f" ({one.text})" for one in listed if one.code == EARLIER_RELEASE)
     data = " ".join(f"{word}={counts[word]};;;0" for word in _COUNTED)
     details = []
     for cause, *consequences in groups:

@@ -46,8 +46,7 @@ class Unchanged:
 
 def tar_of(
     directory: Path,
-    dockerfile: str,
-    elsewhere: Path | None = None,
+    dockerfile: Path | None = None,
     paths: Iterable[str] = (EVERYTHING,),
     *,
     unchanged: Unchanged | None = None,
@@ -55,14 +54,13 @@ def tar_of(
 ) -> Iterator[bytes]:
     """Yield a tar of `paths` in chunks.
 
-    If the tar must include the Dockerfile, `dockerfile` is its path in `directory`. Otherwise `elsewhere` is the
-    Dockerfile's path, if there is one; it is used only to find the ignore file. `unchanged` skips the files that the
-    node already has. `file_time` replaces the files' modification times. Raises ClientError.
+    `dockerfile` is used only to find the ignore file. `unchanged` skips the files that the node already has.
+    `file_time` replaces the files' modification times. Raises ClientError.
     """
     with _as_client_errors(directory):
         # Each chunk costs a message and a thread switch, so small files are sent together.
         chunk = bytearray()
-        files = _files(directory, dockerfile, elsewhere, paths)
+        files = _files(directory, dockerfile, paths)
         for part in _entries(unchanged.leave_out(files, file_time) if unchanged else files, file_time):
             chunk += part
             if len(chunk) >= _PART:
@@ -75,7 +73,7 @@ def digest_of(directory: Path, dockerfile: Path | None) -> bytes:
     """Hash the names, modes, links and contents of the context's files, but not their times. Raises ClientError."""
     digest = hashlib.sha256()
     with _as_client_errors(directory):
-        for path, name in _files(directory, "", dockerfile, [EVERYTHING]):
+        for path, name in _files(directory, dockerfile, [EVERYTHING]):
             status = os.lstat(path)
             content = fingerprint(path, name, status) if stat.S_ISREG(status.st_mode) else b""
             target = os.readlink(path) if stat.S_ISLNK(status.st_mode) else ""
@@ -97,7 +95,7 @@ def paths_used(
             name = folder.relative_to(directory).as_posix()
             if name in selection and not ignored.matches_content_of(name):
                 yield folder
-        yield from (Path(path) for path, _ in _chosen(directory, ignored, selection, set()) if os.path.isfile(path))
+        yield from (Path(path) for path, _ in _chosen(directory, ignored, selection) if os.path.isfile(path))
 
 
 @contextmanager
@@ -125,12 +123,9 @@ def _ignored(file: Path) -> Ignored:
     return Ignored(text.split("\n"))
 
 
-def _files(directory: Path, dockerfile: str, elsewhere: Path | None, paths: Iterable[str]) -> Iterator[tuple[str, str]]:
-    ignoring = ignore_file(directory, directory / dockerfile if dockerfile else elsewhere)
-    ignored = _ignored(ignoring)
-    # Always send the Dockerfile and the ignore file. The builder needs them, and excludes them from copies itself.
-    always = {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()
-    return _chosen(directory, ignored, Selection(directory, paths, ignored), always)
+def _files(directory: Path, dockerfile: Path | None, paths: Iterable[str]) -> Iterator[tuple[str, str]]:
+    ignored = _ignored(ignore_file(directory, dockerfile))
+    return _chosen(directory, ignored, Selection(directory, paths, ignored))
 
 
 def _entries(files: Iterable[tuple[str, str]], file_time: int | None) -> Iterator[bytes]:
@@ -151,7 +146,7 @@ def _entries(files: Iterable[tuple[str, str]], file_time: int | None) -> Iterato
                 yield from _content(path, entry.size)
 
 
-def _chosen(directory: Path, ignored: Ignored, selection: Selection, always: set[str]) -> Iterator[tuple[str, str]]:
+def _chosen(directory: Path, ignored: Ignored, selection: Selection) -> Iterator[tuple[str, str]]:
     """Yield the path of each file, and its name in the tar."""
 
     def fail(error: OSError) -> None:
@@ -167,7 +162,7 @@ def _chosen(directory: Path, ignored: Ignored, selection: Selection, always: set
             within = name if inside == "." else f"{inside}/{name}"
             if within not in selection:
                 continue
-            wanted = within in always or within not in ignored
+            wanted = within not in ignored
             if wanted:
                 for parent in sorted(skipped.intersection(accumulate(within.split("/"), "{}/{}".format))):
                     skipped.remove(parent)
@@ -175,7 +170,7 @@ def _chosen(directory: Path, ignored: Ignored, selection: Selection, always: set
                 yield path, within
             elif name in folders:
                 skipped.add(within)
-            if wanted or not ignored.matches_all_of(within) or any(one.startswith(f"{within}/") for one in always):
+            if wanted or not ignored.matches_all_of(within):
                 left.add(name)
         # A digest must not depend on the order in which the file system lists folders.
         directories[:] = sorted(left & folders)

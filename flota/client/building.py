@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING
 from flota.client.build_context import Unchanged, tar_of
 from flota.client.errors import ClientError
 from flota.rpc.uploads import exchange
-from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST, DockerfileError, parse
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
-from flota.v1.local_pb2 import AgentStatusRequest, BuildImageRequest, BuildQuestion, Image
+from flota.v1.local_pb2 import BuildImageRequest, BuildQuestion, Image
 from flota.v1.text_files import decoded
 
 if TYPE_CHECKING:
@@ -70,22 +69,19 @@ async def build(
         if not path.is_dir():
             raise ClientError(f"cannot read the build context {name}: {path} is not a directory")
         options.contexts[name] = ""
-    options.files_on_request = on_other_node or (await session.agent.Status(AgentStatusRequest())).asks_for_build_files
+    options.files_on_request = True
     if keep_files:
         identity = (os.uname().nodename, str(Path.cwd() / directory), inside or str(dockerfile), options.target)
         options.context_key = hashlib.sha256(ascii(identity).encode()).hexdigest()
-    if inside and not options.files_on_request:
-        options.dockerfile = inside
-    else:
-        options.dockerfile_text = text
+    options.dockerfile_text = text
     questions: asyncio.Queue[BuildQuestion | None] = asyncio.Queue()
 
-    async def files(context: str, paths: Iterable[str], kept: bytes = b"") -> AsyncIterator[BuildImageRequest]:
+    async def files(context: str, paths: Iterable[str], kept: bytes) -> AsyncIterator[BuildImageRequest]:
         unchanged = Unchanged(kept)
         if context:
-            parts = tar_of(local[context], "", None, paths, unchanged=unchanged, file_time=file_time)
+            parts = tar_of(local[context], None, paths, unchanged=unchanged, file_time=file_time)
         else:
-            parts = tar_of(directory, options.dockerfile, dockerfile, paths, unchanged=unchanged, file_time=file_time)
+            parts = tar_of(directory, dockerfile, paths, unchanged=unchanged, file_time=file_time)
         while (part := await asyncio.to_thread(next, parts, None)) is not None:
             yield BuildImageRequest(data=part)
         for start in range(0, len(unchanged.files), _UNCHANGED_PER_MESSAGE):
@@ -94,18 +90,10 @@ async def build(
 
     async def requests() -> AsyncIterator[BuildImageRequest]:
         yield BuildImageRequest(options=options)
-        if options.files_on_request:
-            while (question := await questions.get()) is not None:
-                async for request in files(question.name, question.paths, question.kept):
-                    yield request
-                yield BuildImageRequest(answer=BuildImageRequest.Answer())
-            return
-        # A worker of release 0.2.0 needs the whole contexts first.
-        for name in ("", *local):
-            if name:
-                yield BuildImageRequest(context=name)
-            async for request in files(name, [EVERYTHING]):
+        while (question := await questions.get()) is not None:
+            async for request in files(question.name, question.paths, question.kept):
                 yield request
+            yield BuildImageRequest(answer=BuildImageRequest.Answer())
 
     image = Image()
     call = session.disks.BuildImage if on_other_node else session.agent.BuildImage

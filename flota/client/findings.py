@@ -8,21 +8,12 @@ from typing import Any
 from flota.specs.findings import Finding
 
 
-def findings_of(response: Any, unchecked: str = "") -> list[Finding]:
-    """Return the findings of a response that has the field `findings`.
-
-    A leader before 0.5.0 sends plain warnings at most. `unchecked` names a change that such a leader does not check.
-    """
-    if response.HasField("findings"):
-        return [Finding.from_message(message) for message in response.findings.items]
-    findings = [Finding(text) for text in getattr(response, "warnings", ())]
-    if unchecked:
-        text = f"could not check the effects of {unchecked}: the leader runs an earlier release"
-        findings.append(Finding(text, remedy="upgrade the managers"))
-    return findings
+def findings_of(response: Any) -> list[Finding]:
+    """Return the findings of a response that has the field `findings`."""
+    return [Finding.from_message(message) for message in response.findings.items]
 
 
-def report(response: Any, warn: Callable[[str], None], unchecked: str = "") -> None:
+def report(response: Any, warn: Callable[[str], None]) -> None:
     """Pass each of `findings_of` to `warn`."""
-    for finding in findings_of(response, unchecked):
+    for finding in findings_of(response):
         warn(finding)

@@ -11,7 +11,6 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from flota.client.compat.calls import is_unimplemented
 from flota.client.errors import ClientError
 
 if TYPE_CHECKING:
@@ -200,8 +199,7 @@ async def _pinned(session: Session, image: str, services: Sequence[str]) -> _Pin
     try:
         found = await _resolve_for(session, request, services)
     except grpc.aio.AioRpcError as error:
-        old_daemon = is_unimplemented(error) and not session.remote
-        if old_daemon or await _was_loaded(session, name):
+        if await _was_loaded(session, name):
             return _Pinned(image)
         raise _NotPinned(
             f"image {image} could not be accessed on a registry to record its digest: each node will access it "
@@ -293,8 +291,6 @@ def _reason(error: object) -> str:
     assert isinstance(error, grpc.aio.AioRpcError)
     if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
         return f"its registry did not answer within {_LIMIT:g} s"
-    if is_unimplemented(error):
-        return "the managers' release resolves no tags: upgrade flota"
     return error.details() or error.code().name
 
 

@@ -45,10 +45,8 @@ def error_line(text: str, reason: Reason | None, names: Mapping[str, str]) -> Er
 
 
 def reason_and_names(line: str) -> tuple[Reason | None, Mapping[str, str]]:
-    """Return what an error's line is about, also if it is only text."""
-    from flota.v1.error_reasons import with_names
-
-    return with_names(line.reason, line.names, line) if isinstance(line, ErrorLine) else with_names(None, {}, line)
+    """Return what an error's line is about. Plain text has no reason."""
+    return (line.reason, line.names) if isinstance(line, ErrorLine) else (None, {})
 
 
 def not_found(kind: str, name: str, remark: str, text: str = "") -> str:

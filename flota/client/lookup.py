@@ -126,28 +126,13 @@ async def task(session: Session, wanted: str) -> Task:
     return (await _asked(session, "task", wanted, session.control.GetTask(request))).task
 
 
-async def task_in_slot(session: Session, wanted: str) -> Task:
-    """Like `task`, but SERVICE.SLOT also works with managers before 0.4.0. Raises Missing."""
-    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
-    from flota.v1.task_states import is_wanted
-
-    try:
-        return await task(session, wanted)
-    except Missing:
-        filters = ListFilters(names=[wanted])
-        found = (await session.control.ListTasks(ListTasksRequest(filters=filters))).tasks if "." in wanted else []
-        if not found:
-            raise
-        return max(found, key=lambda one: (is_wanted(one), one.meta.version.index))
-
-
 async def task_or_service(session: Session, wanted: str) -> Service | Task:
     """Find a service or a task, for `service logs`. Raises Missing."""
     try:
         return await service(session, wanted)
     except Missing:
         try:
-            return await task_in_slot(session, wanted)
+            return await task(session, wanted)
         except Missing:
             near = await suggestion_from(session, wanted, "service")
             raise Missing(not_found("service", wanted, near, f"no such task or service: {wanted}")) from None

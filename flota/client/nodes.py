@@ -20,7 +20,6 @@ async def change(
     from flota.client.findings import report
     from flota.v1.control_pb2 import UpdateNodeRequest
     from flota.v1.specs_pb2 import NodeSpec
-    from flota.v1.types_pb2 import NodeAvailability
 
     async def once() -> bool:
         found = await lookup.node(session, wanted)
@@ -29,10 +28,7 @@ async def change(
         if found.spec == before:
             return False
         request = UpdateNodeRequest(node_id=found.id, version=found.meta.version, spec=found.spec)
-        is_drain = before.availability != found.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
-        is_relabelled = not set(before.annotations.labels.items()) <= set(found.spec.annotations.labels.items())
-        unchecked = "the drain" if is_drain else "the changed labels" if is_relabelled else ""
-        report(await session.control.UpdateNode(request), warn or session.warn, unchecked)
+        report(await session.control.UpdateNode(request), warn or session.warn)
         return True
 
     with session.typed_errors():
@@ -48,4 +44,4 @@ async def remove(
 
     with session.typed_errors():
         response = await session.control.RemoveNode(RemoveNodeRequest(node_id=node_id, force=force))
-    report(response, warn or session.warn, "the removal")
+    report(response, warn or session.warn)

@@ -40,7 +40,7 @@ async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, 
         request = GetCallerRequest(certificate=own.certificate)
         answer = await users.GetCaller(request, timeout=_TIMEOUT)
     except grpc.aio.AioRpcError:
-        # The command's own calls will report the error. Managers of earlier releases do not support renewal.
+        # The command's own calls will report the error.
         return False
     if target.credentials or answer.user.fixed_end or not os.access(target.certificates, os.W_OK):
         _warn_of_expiry(target, answer, warn)

@@ -93,7 +93,6 @@ async def set_spec(
     session: Session, read: Service, spec: ServiceSpec, warn: Callable[[str], None] | None = None
 ) -> Service:
     """Like `send_update`, but an unchanged spec does not resume a paused update. Returns the service."""
-    from flota.client.compat.calls import unless_unimplemented
     from flota.specs.rollout import updates
     from flota.v1.control_pb2 import UpdateServiceRequest
 
@@ -101,7 +100,7 @@ async def set_spec(
     if spec != read.spec or not updates.is_paused(read):
         return (await send_update(session, read, request, warn)).service
     # Nothing is written, but still check the update: the caller may lack permission, or `read` may be stale.
-    await unless_unimplemented(check_update(session, read, request), None)
+    await check_update(session, read, request)
     return read
 
 
@@ -112,7 +111,7 @@ async def check_update(session: Session, read: Service, request: UpdateServiceRe
 
     async def check(update: UpdateServiceRequest) -> list[Finding]:
         change = CheckChangesRequest.Change(update_service=update)
-        return findings_of(await session.control.CheckChanges(CheckChangesRequest(changes=[change])), "the update")
+        return findings_of(await session.control.CheckChanges(CheckChangesRequest(changes=[change])))
 
     return await _send(session, read, request, check)
 

@@ -93,7 +93,7 @@ async def _ask(client: aiohttp.ClientSession, origin: str, form: dict[str, str] 
     if answer.status == 400 and answer.content_type == "text/plain":
         raise Refused("".join(filter(str.isprintable, text[:500])))
     if answer.status != (204 if form is None else 200):
-        raise Refused(f"{origin} answers with status {answer.status}: is it the dashboard of flota 0.3.0 or newer?")
+        raise Refused(f"{origin} answers with status {answer.status}: is it flota's dashboard?")
     return text
 
 

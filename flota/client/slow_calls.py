@@ -48,7 +48,7 @@ class SlowDiskNotice(grpc.aio.UnaryUnaryClientInterceptor):
             try:
                 response = await ControlStub(self._channel()).GetSlowDisks(GetSlowDisksRequest(), metadata=_METADATA)
             except (grpc.aio.AioRpcError, grpc.aio.UsageError):
-                # Managers before 0.5.0 lack the call. The slow call itself reports any other error.
+                # The slow call itself reports the error.
                 return
             if response.description and not self._has_warned:
                 self._has_warned = True

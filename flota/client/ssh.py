@@ -124,8 +124,6 @@ class _Link:
         """`output` is what the machine has printed instead of the greeting."""
         # With ControlPersist another process keeps standard error open.
         await asyncio.wait([self._errors], timeout=0.5)
-        if "no such command" in self._last_line:
-            return "its flota is too old for SSH: upgrade it"
         return (
             self._last_line.removeprefix("flota: ")
             or output.strip().rpartition("\n")[2]

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from flota.client.compat.calls import unless_unimplemented
 from flota.client.compat.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.errors import NotConverged
 from flota.client.lines import FailureReport
@@ -16,7 +15,7 @@ from flota.client.watch import Selector, View
 from flota.specs.rollout.updates import is_retried_rollback, update_mark
 from flota.specs.services.convergence import Convergence, Goal, Progress
 from flota.specs.services.stability import Stability, Stuck
-from flota.v1.control_pb2 import ConfirmTasksRequest, ConfirmTasksResponse
+from flota.v1.control_pb2 import ConfirmTasksRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.store_pb2 import StoreAction
 
@@ -38,9 +37,7 @@ async def are_confirmed(session: Session, waits: Collection[Stability]) -> bool:
     request = ConfirmTasksRequest(task_ids=[id for wait in waits for id in wait.to_confirm()])
     if not request.task_ids:
         return True
-    answer = await until_answered(
-        session, lambda: unless_unimplemented(session.control.ConfirmTasks(request), ConfirmTasksResponse())
-    )
+    answer = await until_answered(session, lambda: session.control.ConfirmTasks(request))
     unconfirmed = set(answer.unconfirmed_ids)
     for wait in waits:
         wait.doubt(unconfirmed)

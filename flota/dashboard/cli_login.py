@@ -18,7 +18,6 @@ from flota.dashboard.actions import field_of
 from flota.dashboard.login import sessions_at_route
 from flota.dashboard.pages import CLUSTER, FORM_TARGET, browser_session_of, show
 from flota.specs.dashboard import CERTIFICATE_PATH, CHALLENGE, CONSENT_PATH, check_code_of
-from flota.v1 import features
 from flota.v1.sessions_pb2 import CreateCodeRequest, RedeemCodeRequest
 
 routes = web.RouteTableDef()
@@ -75,8 +74,6 @@ async def check_offer(request: web.Request) -> web.StreamResponse:
     cluster = request.app[CLUSTER].cluster
     if not cluster.spec.dashboard.sign_on.issuer:
         return web.Response(status=400, text="this swarm has no single sign-on: ask an admin for an invitation")
-    if not features.supports(cluster, features.SIGN_ON_CERTIFICATES):
-        return web.Response(status=400, text=features.refusal(cluster, features.SIGN_ON_CERTIFICATES))
     return web.Response(status=204)
 
 

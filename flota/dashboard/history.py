@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import grpc
 from aiohttp import web
 
-from flota.client.compat.calls import is_unimplemented
 from flota.dashboard.charts import Chart, latencies, latency_chart
 from flota.dashboard.listing import Listing, Status
 from flota.dashboard.overview import EventLine, counted, tell
@@ -100,8 +99,6 @@ async def _events(request: web.Request, period: Period) -> tuple[list[tuple[Even
 
 
 def _reason(error: grpc.aio.AioRpcError) -> str:
-    if is_unimplemented(error):
-        return "the managers run an earlier release: upgrade them"
     return error.details() or error.code().name
 
 

@@ -41,12 +41,11 @@ def plain(data: bytes) -> str:
 
 
 class Reader(LineSink):
-    """Buffers the matching log lines for one page."""
+    """Buffers the log lines for one page."""
 
-    def __init__(self, names: Names, words: str) -> None:
+    def __init__(self, names: Names) -> None:
         super().__init__()
         self._task_names = names
-        self._words = words.encode().lower()
         self.lines: list[tuple[float, str, str, str, str]] = []
         self.notes: list[str] = []
         self.changed = asyncio.Event()
@@ -55,9 +54,6 @@ class Reader(LineSink):
 
     async def show_line(self, message: LogMessage, data: bytes) -> None:
         """Buffer a line for the page."""
-        # Filter here too, because a leader of an earlier release sends all lines.
-        if self._words and self._words not in data.lower():
-            return
         await self._has_space.wait()
         context = message.context
         task, node = self._task_names.of(context)
@@ -191,7 +187,7 @@ async def lines(request: web.Request) -> web.StreamResponse:
     seconds.
     """
     selector, options = _subscription(request)
-    reader = Reader(Names(request), options.text)
+    reader = Reader(Names(request))
     with open_stream(request) as response:
         await response.prepare(request)
         following = asyncio.create_task(follow(session_of(request), selector, options, reader))
@@ -226,18 +222,15 @@ def _ending(following: asyncio.Task[None]) -> tuple[str, str]:
 class _Download(LineSink):
     """Writes whole lines to a response. The response begins with the first line, so an early error gets a page."""
 
-    def __init__(self, request: web.Request, response: web.StreamResponse, text: str) -> None:
+    def __init__(self, request: web.Request, response: web.StreamResponse) -> None:
         super().__init__()
         self._request = request
         self._response = response
-        self._text = text.encode().lower()
         self.warnings: list[str] = []
 
     async def show_line(self, message: LogMessage, data: bytes) -> None:
-        # Filter here too, because a leader of an earlier release sends all lines.
-        if self._text in data.lower():
-            task, node = Names(self._request).of(message.context)
-            await self.send(f"{message.timestamp.ToJsonString()} {task}@{node} | {data.decode(errors='replace')}")
+        task, node = Names(self._request).of(message.context)
+        await self.send(f"{message.timestamp.ToJsonString()} {task}@{node} | {data.decode(errors='replace')}")
 
     def warn(self, text: str) -> None:
         self.warnings = [*self.warnings, text][:_MAX_NOTES]
@@ -257,7 +250,7 @@ async def download(request: web.Request) -> web.StreamResponse:
     with open_stream(request) as response:
         response.headers["Content-Type"] = "text/plain; charset=utf-8"
         response.headers["Content-Disposition"] = f'attachment; filename="{segment(name)}.log"'
-        file = _Download(request, response, options.text)
+        file = _Download(request, response)
         try:
             await follow(session_of(request), selector, options, file)
         except grpc.aio.AioRpcError as error:

@@ -8,7 +8,6 @@ from typing import Any
 from aiohttp import web
 
 from flota.client import lookup
-from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import ClientError
 from flota.client.findings import findings_of
 from flota.client.nodes import change
@@ -27,7 +26,7 @@ from flota.specs.findings import Severity, at_least
 from flota.specs.node_names import node_name
 from flota.specs.syntax.pairs import key_value
 from flota.v1.control_pb2 import GetJoinTokensRequest
-from flota.v1.reboots_pb2 import MaintenancePlan, PlanMaintenanceRequest
+from flota.v1.reboots_pb2 import PlanMaintenanceRequest
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
 
@@ -106,8 +105,8 @@ async def availability(request: web.Request) -> web.StreamResponse:
         raise ClientError(f"invalid availability {wanted!r}: active, pause or drain is needed")
     found = find(request)
     if wanted == "drain" and not await field_of(request, "confirmed"):
-        call = session_of(request).control.PlanMaintenance(PlanMaintenanceRequest(node_id=found.id, drain=True))
-        findings = findings_of(await unless_unimplemented(call, MaintenancePlan()))
+        plan = await session_of(request).control.PlanMaintenance(PlanMaintenanceRequest(node_id=found.id, drain=True))
+        findings = findings_of(plan)
 
         async def make() -> Mapping[str, Any]:
             return {"name": found.name, "url": f"/nodes/{found.id}", "findings": findings}

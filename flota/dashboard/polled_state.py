@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from google.protobuf.empty_pb2 import Empty
 
-from flota.client.compat.calls import unless_unimplemented
 from flota.client.formatting import seconds_of
 from flota.client.stacks.git_sync import followed
 from flota.specs.git_sync import short, state_of
@@ -63,15 +61,8 @@ def web_page_of(url: str) -> str:
 
 
 async def read_storage(session: Session) -> Storage:
-    """Poll the state. The lists are empty if the leader runs an older release. Raises AioRpcError."""
-    return Storage(
-        await _listed(session.volume_copies.ListHomes(ListHomesRequest(), timeout=_CALL_SECONDS), "homes"),
-        await _listed(session.backups.ListBackupStatuses(Empty(), timeout=_CALL_SECONDS), "statuses"),
-        await _listed(session.backups.ListBackupTargets(Empty(), timeout=_CALL_SECONDS), "targets"),
-        await followed(session),
-    )
-
-
-async def _listed(call: Awaitable[Any], name: str) -> list[Any]:
-    answer = await unless_unimplemented(call, None)
-    return [] if answer is None else list(getattr(answer, name))
+    """Poll the state. Raises AioRpcError."""
+    homes = await session.volume_copies.ListHomes(ListHomesRequest(), timeout=_CALL_SECONDS)
+    statuses = await session.backups.ListBackupStatuses(Empty(), timeout=_CALL_SECONDS)
+    targets = await session.backups.ListBackupTargets(Empty(), timeout=_CALL_SECONDS)
+    return Storage(list(homes.homes), list(statuses.statuses), list(targets.targets), await followed(session))

@@ -98,10 +98,10 @@ def problems_of(request: web.Request, kind: str, name: str | None = None) -> Pro
 
 
 def kind_of(problem: Problem) -> str:
-    """Return the kind of object that a problem concerns. Managers of release 0.2.0 do not set `kind`."""
+    """Return the kind of object that a problem concerns."""
     if problem.topic == "backup" and problem.kind != "service":
         return "backup"
-    return problem.kind or "problem"
+    return problem.kind
 
 
 def link_of(problem: Problem) -> str:

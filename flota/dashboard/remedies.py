@@ -12,7 +12,6 @@ from flota.dashboard.cluster import Watched
 from flota.dashboard.pages import segment
 from flota.dashboard.rights import Rights
 from flota.specs.node_names import node_name
-from flota.specs.status_phrases import commands_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.problems_pb2 import Problem
 from flota.v1.task_states import is_wanted
@@ -33,7 +32,7 @@ class Remedy(NamedTuple):
 def remedies(problem: Problem, cluster: Watched, rights: Rights) -> list[Remedy]:
     """Return the buttons for a problem, in the order of its fix."""
     buttons: list[Remedy] = []
-    for line in commands_of(problem):
+    for line in problem.commands.lines:
         command = line.split()[1:]
         buttons += _for_viewers(command, cluster)
         if rights.change(problem.stack):

@@ -18,7 +18,6 @@ from flota.specs import versions
 from flota.specs.ownership import BACKUP_SECRET, SHARED
 from flota.specs.syntax.traefik import sections, traefik_labels
 from flota.stacks.translation.names import NAMESPACE
-from flota.v1 import features
 from flota.v1.control_pb2 import GetConfigRequest, ListUsesResponse
 from flota.v1.objects_pb2 import Network, Service
 from flota.v1.reverse_proxy import CERTIFICATE, PAGE, PURPOSE, USERS
@@ -170,7 +169,6 @@ def _files(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
     for one in versions.without_replaced(each for each in files if versions.is_activated([each])):
         name = versions.name_of(one)
         current[versions.owner_of(one), name] = rows[versions.current(versions.family(name, files) or [one]).id]
-    leader_resolves = features.supports(cluster.cluster, features.CURRENT_VERSIONS)
     found = []
     for one in files:
         row, labels = rows[one.id], one.spec.annotations.labels
@@ -178,12 +176,11 @@ def _files(kind: str, cluster: Watched, uses: UsesById) -> list[Resource]:
         other_use = "used by the managers or the reverse proxy" if is_managers else named.get(row.name, "")
         successor = current[row.stack, versions.name_of(one)]
         replaced = f"replaced by {successor.name}" if successor is not row and not row.users else ""
-        is_user_list = leader_resolves and not is_managers and labels.get(PURPOSE) == USERS
+        is_user_list = not is_managers and labels.get(PURPOSE) == USERS
         if is_user_list:
             # The leader reports which version a Traefik label uses.
             other_use = ""
-        following = {"followed stack"} if leader_resolves else set()
-        following |= {"service"} if is_user_list else set()
+        following = {"followed stack", "service"} if is_user_list else {"followed stack"}
         found.append(
             row._replace(
                 note=other_use or replaced,

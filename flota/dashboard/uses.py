@@ -34,7 +34,7 @@ class Uses:
         self._timeout = timeout
 
     async def of(self, ids: Sequence[str]) -> UsesById:
-        """Return the uses by id. An id is missing if the leader does not answer, or is too old to have this call."""
+        """Return the uses by id. An id is missing if the leader does not answer."""
         versions = [service.meta.version.index for service in self._request.app[CLUSTER].tables.services.values()]
         if versions != self._versions or time.monotonic() > self._expiry:
             self._uses = {}

@@ -124,9 +124,8 @@ class _WorkloadBackend(Backend):
             async for _, channel in channels:
                 try:
                     await AuditStub(channel).ReportCall(report, timeout=_CALL_TIMEOUT)
-                except grpc.aio.AioRpcError as error:
-                    if error.code() != grpc.StatusCode.UNIMPLEMENTED:
-                        continue
+                except grpc.aio.AioRpcError:
+                    continue
                 return True
         return not managers
 

@@ -33,7 +33,7 @@ from flota.rpc.trailers import (
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 CALLER_KEY = "flota-caller"
-# Carries `Caller.workload`. Earlier releases ignore this key, but would misread a longer value of CALLER_KEY.
+# Carries `Caller.workload`.
 WORKLOAD_KEY = "flota-workload"
 # Sets `Caller.by_webhook`.
 WEBHOOK_KEY = "flota-webhook"

@@ -24,14 +24,6 @@ from tests.unit.worker.node import Life, Node, task, virtual
 from tests.unit.worker.tasks.support import Downloading, new_version, replacement
 
 
-def as_in_0_9_0(status: TaskStatus) -> TaskStatus:
-    released = TaskStatus()
-    released.CopyFrom(status)
-    released.ClearField("download")
-    released.ClearField("causes")
-    return released
-
-
 def extends_deadline(status: TaskStatus) -> bool:
     stored = Task(status=status)
     stored.status.applied_at.seconds = 7
@@ -39,39 +31,33 @@ def extends_deadline(status: TaskStatus) -> bool:
     return stored.download_advanced_at.seconds == 7
 
 
-wordings = pytest.mark.parametrize("sent", [garbled, as_in_0_9_0])
-
-
-@wordings
 @virtual
-async def test_only_a_download_that_advances_extends_the_deadline(sent) -> None:
+async def test_only_a_download_that_advances_extends_the_deadline() -> None:
     life, reports = Life(Downloading(list(range(1, 60))), task()), []
     for seconds in (5, 10, 30, 30):
         await asyncio.sleep(seconds)
-        reports.append(sent(life.controller.status))
+        reports.append(garbled(life.controller.status))
     assert all(_is_news(*pair) for pair in pairwise(reports))
     assert list(map(extends_deadline, reports)) == [False, True, True, False]
     assert list(map(download_progress, reports)) == ["", "11MiB of 100MiB", "41MiB of 100MiB", ""]
 
 
-@wordings
 @pytest.mark.parametrize("on_loopback", [[80], []])
 @virtual
-async def test_only_a_port_on_loopback_gets_the_hint_about_the_address(sent, on_loopback: list[int]) -> None:
+async def test_only_a_port_on_loopback_gets_the_hint_about_the_address(on_loopback: list[int]) -> None:
     new = new_version([80], [80])
     life = Life(Node(on_loopback=on_loopback), new)
     await asyncio.sleep(15)
-    new.status.CopyFrom(sent(life.controller.status))
+    new.status.CopyFrom(garbled(life.controller.status))
     assert ("correct the address" in port_hint(new, [])) == bool(on_loopback)
 
 
-@wordings
 @pytest.mark.parametrize("on_loopback", [[80], []])
 @virtual
-async def test_a_task_that_starts_with_a_warning_keeps_its_cause(sent, on_loopback: list[int]) -> None:
+async def test_a_task_that_starts_with_a_warning_keeps_its_cause(on_loopback: list[int]) -> None:
     life = Life(Node(on_loopback=on_loopback), replacement([80], [80]))
     await asyncio.sleep(LONG_TIMEOUT + 5)
-    status = sent(life.controller.status)
+    status = garbled(life.controller.status)
     assert (status.state, bool(status.error)) == (TaskState.TASK_STATE_RUNNING, True)
     assert (status.CAUSE_WRONG_ADDRESS in causes_of(status)) == bool(on_loopback)
 

@@ -257,4 +257,6 @@ def _failing(one: Instruction) -> Iterator[None]:
             raise
         raise DockerfileError(one.line, f"{quoted}: {error.strerror or 'no answer in time'}") from None
     except FlotaError as error:
-        raise type(error)(str(DockerfileError(one.line, f"{quoted}: {error}"))) from None
+        located = type(error)(str(DockerfileError(one.line, f"{quoted}: {error}")))
+        located.reason = error.reason
+        raise located from None

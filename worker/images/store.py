@@ -249,7 +249,7 @@ class ImageStore:
         names = [name for image in self.images() for name in image.references]
         found = sorted(name for name in names if ImageReference.parse(name).familiar_name == repository)
         if not found:
-            raise ImageNotFound(f"no such image: {repository}")
+            raise ImageNotFound.of("image", repository, f"no such image: {repository}")
         return found
 
     def images(self) -> list[Image]:

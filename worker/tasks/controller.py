@@ -28,7 +28,7 @@ from flota.base.background import cancel
 from flota.base.wall_time import wall_time, wall_time_ns
 from flota.overlay import BadAddress, OverlayError
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
-from flota.specs.status_phrases import AWAITS_HEALTH, LEASE_KILL_ERROR, awaits_readiness
+from flota.specs.status_phrases import AWAITS_HEALTH, LEASE_KILL_ERROR
 from flota.specs.volumes.copies import lease_of
 from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Task
@@ -491,8 +491,8 @@ class Controller:
         return outcome_of(Exit(0)) if self.task.runs_only_steps else None
 
     async def _post_start_once(self) -> Outcome | None:
-        # The hooks may have finished under an earlier worker. One before 0.6.0 recorded that only in its message.
-        hooks_have_run = (self.prepared is not None and self.prepared.post_start_done) or awaits_readiness(self.status)
+        # The hooks may have finished under an earlier worker.
+        hooks_have_run = self.prepared is not None and self.prepared.post_start_done
         if not hooks_have_run and (outcome := await self._post_start()) is not None:
             return outcome
         if self.task.spec.container.post_start:

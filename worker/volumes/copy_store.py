@@ -124,7 +124,7 @@ class Copies:
         """Return the data directory of a volume whose home is this node in `epoch`."""
         volume = self._plain(name)
         if volume is None or volume.copy_of:
-            raise VolumeNotFound(f"no such volume: {name}")
+            raise VolumeNotFound.of("volume", name, f"no such volume: {name}")
         if fault := storage_markers.fault(self.volumes.directory / name):
             self.volumes.changed()
             raise FailedPrecondition(refusal(name, fault))

@@ -409,7 +409,7 @@ class Volumes:
 
     def _check_unused(self, name: str) -> None:
         if not _NAME.fullmatch(name) or self.get(name) is None:
-            raise VolumeNotFound(f"no such volume: {name}")
+            raise VolumeNotFound.of("volume", name, f"no such volume: {name}")
         if users := self.users(name):
             raise VolumeInUse(f"volume {name} is used by {', '.join(sorted(users))}")
         if name in self.receiving:

@@ -114,5 +114,4 @@ class LogFlags(NamedTuple):
         if others or self.regex or before or after or self.access or (self.ignore_case and not first.isascii()):
             options.search.CopyFrom(LogSearch(texts=self.grep, regex=self.regex, before=before or 0, after=after or 0))
         else:
-            # Use the plain text field, which nodes of release 0.3.0 also support.
             options.text = first

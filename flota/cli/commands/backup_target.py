@@ -142,14 +142,12 @@ async def _check(session: Session, name: str) -> None:
     """Warn of an unusable target. It stays defined, because it may be set up later, or exist only on other nodes."""
     import grpc
 
-    from flota.client.compat.calls import is_unimplemented
     from flota.v1.backups_pb2 import CheckBackupTargetRequest
 
     try:
         response = await session.backups.CheckBackupTarget(CheckBackupTargetRequest(name=name), timeout=60)
     except grpc.aio.AioRpcError as error:
-        if not is_unimplemented(error):
-            session.warn(f"backup target {name} could not be tried: {error.details()}")
+        session.warn(f"backup target {name} could not be tried: {error.details()}")
         return
     if response.error:
         session.warn(f"backup target {name} cannot be used from the leader now: {response.error}")

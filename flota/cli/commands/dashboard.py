@@ -6,7 +6,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
@@ -59,7 +59,6 @@ async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool
 
 async def _configure(session: Session, settings: dict[str, Any]) -> None:
     from flota.client.retry import retry_on_conflict
-    from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 
     for name in ("oidc_secret_file", "oidc_root"):
@@ -67,8 +66,6 @@ async def _configure(session: Session, settings: dict[str, Any]) -> None:
 
     async def once() -> Cluster:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-        if not features.supports(cluster, features.DASHBOARD_ACCESS):
-            raise CommandFailed(features.refusal(cluster, features.DASHBOARD_ACCESS))
         config = cluster.spec.dashboard
         client = config.sign_on.issuer, config.sign_on.client_id
         change_dashboard(config, settings)

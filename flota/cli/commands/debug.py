@@ -42,7 +42,6 @@ async def debug(session: Session, /, task: str, image: str, command: tuple[str, 
 
     tty = sys.stdin.isatty() and sys.stdout.isatty()
     process = read_process(**options)
-    await one_off.check_supported(session, process)
     request = CreateDebugTaskRequest(task=task, image=image, command=command, tty=tty, process=process)
     started = await one_off.until_started(session, (await session.control.CreateDebugTask(request)).task)
     if status := await one_off.follow(session, started):

@@ -60,11 +60,7 @@ async def logs(session: Session, /, name: str, **given: Any) -> None:
         try:
             await show_logs(session, flags, archived=names)
         except Exception as error:
-            from flota.rpc.errors import reason_of
-            from flota.v1.error_reasons import Reason
-
-            # Managers of earlier releases ignore names in a selector, and reject it as empty.
-            if status_of(error) == "NOT_FOUND" or reason_of(error) is Reason.NO_LOGS_SELECTED:
+            if status_of(error) == "NOT_FOUND":
                 raise await _unknown(session, name) from None
             raise
 
@@ -112,6 +108,8 @@ async def _has_logs(session: Session, names: LogSelector) -> bool:
 
 
 async def _unknown(session: Session, name: str) -> Missing:
+    from flota.client.lines import not_found
     from flota.client.names import suggestion_from
 
-    return Missing(f"no such service, stack or task: {name}{await suggestion_from(session, name, 'service', 'stack')}")
+    near = await suggestion_from(session, name, "service", "stack")
+    return Missing(not_found("service", name, near, f"no such service, stack or task: {name}"))

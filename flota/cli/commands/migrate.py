@@ -158,8 +158,6 @@ async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, s
     """Have the leader try the whole plan. If it would succeed, print the leader's warnings."""
     import grpc
 
-    from flota.client.compat.routes import fit_to_managers
-    from flota.client.errors import Refused
     from flota.client.findings import report
     from flota.rpc.errors import names_in
     from flota.specs.errors import SpecError
@@ -174,14 +172,13 @@ async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, s
         call = getattr(request.changes.add(), f"create_{step.kind}")
         try:
             if isinstance(step.spec, specs.ServiceSpec):
-                await fit_to_managers(session.control, step.spec)
                 call.defers_ports = step.spec.stopped
             call.spec.CopyFrom(step.spec)
             if isinstance(step.spec, specs.SecretSpec | specs.ConfigSpec):
                 # The leader's trial ignores the data, which may be large or confidential.
                 check_file_spec(step.kind, step.spec)
                 call.spec.ClearField("data")
-        except (Refused, SpecError) as error:
+        except SpecError as error:
             return step, str(error)
     if not steps:
         return None
@@ -193,7 +190,7 @@ async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, s
         for step in steps if error.code() != grpc.StatusCode.UNAVAILABLE else ():
             if refused and refused[:2] == (step.kind, step.name):
                 return step, refused[2]
-        if error.code() not in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNIMPLEMENTED):
+        if error.code() != grpc.StatusCode.PERMISSION_DENIED:
             raise
         session.warn(f"the leader has not checked the plan: {details}")
     return None
@@ -336,14 +333,10 @@ async def _create(session: Session, step: Step) -> None:
 
 
 async def _add_to_swarm(session: Session, more: ClusterSpec) -> None:
-    from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 
     async def once() -> None:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-        if not features.supports(cluster, features.REGISTRY_SETTINGS):
-            # A leader of an earlier release would store the settings but ignore them.
-            raise CommandFailed(f"nothing was created: {features.refusal(cluster, features.REGISTRY_SETTINGS)}")
         cluster.spec.MergeFrom(more)
         await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
 

@@ -66,7 +66,6 @@ async def reboot(
     if form and not plan:
         raise BadFlag("--format goes with --dry-run")
     limit = DEFAULT_TIMEOUT * NANO if within is None else read_flag("timeout", parse_duration, within)
-    await _check_supported(session)
     chosen, left_out = await _requiring(session) if needed else (await lookup.every(session, lookup.node, nodes), [])
     if cancel:
         await _cancel(session, chosen)
@@ -94,26 +93,12 @@ async def reboot(
         echo("No node reports that it requires a reboot.")
 
 
-async def _check_supported(session: Session) -> None:
-    """Raise CommandFailed unless the swarm supports reboots. A leader of an earlier release lacks the RPCs."""
-    from flota.v1 import features
-    from flota.v1.control_pb2 import GetClusterRequest
-
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, features.REBOOTS):
-        raise CommandFailed(features.refusal(cluster, features.REBOOTS))
-
-
 async def _requiring(session: Session) -> tuple[list[Node], list[Node]]:
     """Split the nodes that require a reboot into those to reboot and those that the last reboot did not fix."""
-    from flota.specs.node_names import node_name
     from flota.specs.reboots import needs_reboot
-    from flota.v1 import features
     from flota.v1.control_pb2 import ListNodesRequest
 
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
-    if old := sorted(node_name(node) for node in nodes if not features.supports(node, features.REBOOTS)):
-        session.warn(f"flota on {', '.join(old)} is too old to report whether a reboot is required")
     requiring = [node for node in nodes if node.description.reboot_required]
     return list(filter(needs_reboot, requiring)), [node for node in requiring if not needs_reboot(node)]
 

@@ -80,7 +80,6 @@ async def run(
     if entrypoint is not None and not program:
         program, arguments = list(arguments[:1]), arguments[1:]
     process.entrypoint.extend(program)
-    await one_off.check_supported(session, process)
     found, slot = await one_off.find_service(session, service)
     request = CreateRunTaskRequest(
         service_id=f"{found.id}.{slot}" if slot else found.id,

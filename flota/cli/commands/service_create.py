@@ -48,10 +48,6 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
         from flota.client.routes import follow_labels, unread_labels
 
         warnings += unread_labels(spec) if spec.routes else await follow_labels(session.control, spec, type(spec)())
-    if spec.routes:
-        from flota.client.compat.routes import fit_to_managers
-
-        await fit_to_managers(session.control, spec)
     if flags["with_registry_auth"]:
         from flota.client.registry_auth import credentials_for
 

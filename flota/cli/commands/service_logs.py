@@ -65,5 +65,5 @@ async def task_logs(session: Session, /, tasks: tuple[str, ...], **given: Any) -
         for task in tasks:
             await purge_logs(session, flags, task, LogSelector(task_name=task))
         return
-    found = [await lookup.task_in_slot(session, task) for task in tasks]
+    found = [await lookup.task(session, task) for task in tasks]
     await show_logs(session, flags, tasks=found)

@@ -78,10 +78,6 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
         from flota.client.routes import follow_labels
 
         warnings += await follow_labels(session.control, spec, found.spec)
-    if spec.routes:
-        from flota.client.compat.routes import fit_to_managers
-
-        await fit_to_managers(session.control, spec)
     if flags["with_registry_auth"]:
         from flota.client.registry_auth import credentials_for
 

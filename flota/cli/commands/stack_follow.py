@@ -9,7 +9,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.options import detach_option, wait_limit_option
-from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.service.options import Decorator
@@ -88,10 +88,8 @@ async def follow(
     """
     from flota.cli.service.scalars import read_flag
     from flota.client.stacks.docker_volumes import check_not_handed_back
-    from flota.client.stacks.releases import check_supported
     from flota.specs.dashboard import host_of
     from flota.specs.syntax.units import duration_message, parse_duration
-    from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest
     from flota.v1.following_pb2 import EnvFileValues, FollowSpec, FollowStackRequest
 
@@ -99,21 +97,12 @@ async def follow(
         raise BadFlag(f"invalid --env {invalid[0]!r}: KEY=VALUE is needed")
     fields["variables"] = dict(one.split("=", 1) for one in fields["variables"])
     cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, features.FOLLOW_VARIABLES):
-        # A leader of an earlier release would ignore the variables.
-        if fields["variables"] or fields["variables_secret"]:
-            raise CommandFailed(features.refusal(cluster, features.FOLLOW_VARIABLES, "a variable of a followed stack"))
-        fields["paths"] = fields["paths"] or ["compose.yml"]
     fields["holds_failures"] = fields["holds_failures"] == "hold"
-    if fields["holds_failures"]:
-        await check_supported(session, "--on-failure hold")
     spec = FollowSpec(known_hosts=read_limited(known_hosts) if known_hosts else "", **fields)
     if every is not None:
         spec.every.CopyFrom(duration_message(read_flag("every", parse_duration, every)))
     request = FollowStackRequest(name=name, spec=spec)
     if env_file_values:
-        if not features.supports(cluster, features.ENV_FILE_CHOICE):
-            raise CommandFailed(features.refusal(cluster, features.ENV_FILE_CHOICE, "--env-file-values"))
         request.env_file_values = EnvFileValues.Value(f"ENV_FILE_VALUES_{env_file_values.upper()}")
     await check_not_handed_back(session, name)
     answer = await session.control.FollowStack(request)

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from flota.specs.settings.row import Setting
     from flota.v1.objects_pb2 import Cluster
 
-_SUBNET_FLAGS = ("default_addr_pool", "default_addr_pool_mask_length", "ingress_subnet", "renumber")
-
 
 @click.command(
     cls=Command,
@@ -51,7 +49,7 @@ async def update(session: Session, /, **flags: Any) -> None:
 
     async def once() -> tuple[Cluster, int]:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-        _check_supported(cluster, values, flags)
+        _check_features(cluster, values)
         apply_settings(cluster.spec, values)
         request = UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec, subnets=subnets)
         return (await session.control.UpdateCluster(request)).cluster, cluster.renumbering.number
@@ -65,17 +63,15 @@ async def update(session: Session, /, **flags: Any) -> None:
         await report_renumbering(session, updated, before)
 
 
-def _check_supported(cluster: Cluster, values: dict[Setting, Any], flags: dict[str, Any]) -> None:
-    """Refuse settings that a leader of an earlier release would store and ignore. Raises CommandFailed."""
+def _check_features(cluster: Cluster, values: dict[Setting, Any]) -> None:
+    """Refuse settings that a leader of the previous release would store and ignore. Raises CommandFailed."""
     from flota.cli.service.scalars import apply_settings
     from flota.v1 import features
     from flota.v1.specs_pb2 import ClusterSpec
 
-    needed = [(f"--{name.replace('_', '-')}", features.SUBNET_CHANGES) for name in _SUBNET_FLAGS if flags[name]]
     for setting, value in values.items():
         alone = ClusterSpec()
         apply_settings(alone, {setting: value})
-        needed += [(setting.long_flag, feature) for feature in features.used_by(alone)]
-    for flag, feature in needed:
-        if not features.supports(cluster, feature):
-            raise CommandFailed(features.refusal(cluster, feature, flag))
+        for feature in features.used_by(alone):
+            if not features.supports(cluster, feature):
+                raise CommandFailed(features.refusal(cluster, feature, setting.long_flag))

@@ -76,8 +76,6 @@ async def df(session: Session, verbose: bool, by: str | None, form: str | None) 
     for name, usage in answers.given:
         if any(item.incomplete for item in usage.items):
             warn(f"{name} has too many files to count in time: its sizes are lower bounds")
-        if breakdowns and not usage.has_items:
-            answers.failures.append(f"{name}: its release reports only totals; upgrade it to 0.3.0")
     answers.require_all()
 
 

@@ -23,4 +23,4 @@ async def inspect(session: Session, tasks: tuple[str, ...], form: str | None) ->
     """Show tasks as JSON in the format of Docker's API."""
     from flota.specs.docker_api import responses
 
-    await inspect_each(session, "task", tasks, lookup.task_in_slot, responses.task, form)
+    await inspect_each(session, "task", tasks, lookup.task, responses.task, form)

@@ -152,8 +152,6 @@ async def create(
     csr, key = _asked(request) if request is not None else create_request()
     wanted = UserRole.Value(f"USER_ROLE_{role.upper()}")
     life = duration_of(expires or (_LIFE_FOR_CI if ci else None))
-    if life is not None:
-        await _check_supported(session)
     answer = await session.users.CreateUser(
         CreateUserRequest(name=name, role=wanted, csr=csr, stacks=stacks, life=life)
     )
@@ -198,16 +196,6 @@ def _print_credentials(session: Session, managers: Iterable[str], answer: Create
     echo(pack(address, Credentials(answer.root, answer.certificate, key)))
     end = load_pem_x509_certificate(answer.certificate).not_valid_after_utc
     echo(f"Store it as the secret variable FLOTA_CREDENTIALS. It ends {end:%Y-%m-%d}.", err=True)
-
-
-async def _check_supported(session: Session) -> None:
-    """Refuse --ci and --expires while a manager would ignore the expiry. Raises CommandFailed."""
-    from flota.v1 import features
-    from flota.v1.control_pb2 import GetClusterRequest
-
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, features.USER_CERTIFICATES):
-        raise CommandFailed(features.refusal(cluster, features.USER_CERTIFICATES, "--ci or --expires"))
 
 
 def _end(user: User) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
@@ -32,7 +32,6 @@ async def rm(session: Session, names: tuple[str, ...], successor: str | None) ->
         raise BadFlag(f"invalid --transfer-to {successor!r}: that user is being removed")
 
     async def remove(name: str) -> None:
-        # The transfer is a separate call: an older leader would ignore a new field and remove the user anyway.
         for line in await _transfer(session, name, successor) if successor is not None else ():
             echo(line, err=True)
         for line in removal_effects(name, await session.users.RemoveUser(RemoveUserRequest(name=name))):
@@ -57,10 +56,7 @@ async def transfer(session: Session, name: str, successor: str) -> None:
 
 
 async def _transfer(session: Session, name: str, successor: str) -> list[str]:
-    from flota.client.compat.calls import unless_unimplemented
     from flota.v1.users_pb2 import TransferOwnershipRequest
 
-    call = session.users.TransferOwnership(TransferOwnershipRequest(name=name, to=successor))
-    if (answer := await unless_unimplemented(call, None)) is None:
-        raise CommandFailed("the leader runs an earlier release, which cannot transfer ownership: upgrade it first")
+    answer = await session.users.TransferOwnership(TransferOwnershipRequest(name=name, to=successor))
     return [f"the {described(one.kind, one.name)} now belongs to {successor}" for one in answer.transferred]

@@ -23,29 +23,6 @@ def own_address(info: InfoResponse) -> Iterator[Finding]:
         yield ok("address", f"{info.node_address}, as the managers know it")
 
 
-def stale_advertised_addresses(nodes: Iterable[Node], reports: Iterable[NetworkReport]) -> Iterator[Finding]:
-    """Report workers of an earlier release whose address changed: they still advertise the old, unreachable one."""
-    from flota.v1.node_addresses import node_address
-
-    ways = [way for report in reports for way in report.ways]
-    unreachable = {way.node_id for way in ways} - {way.node_id for way in ways if way.round_trip_seconds}
-    for node in nodes:
-        advertised, seen = node_address(node.description.data_path_address), node_address(node.status.address)
-        if (
-            node.id in unreachable
-            and not node.description.HasField("reach")
-            and advertised
-            and seen
-            and advertised != seen
-        ):
-            yield failure(
-                "address",
-                f"{node_name(node)} advertises {advertised}, which does not answer, and the managers "
-                f"see it at {seen}: its flota is too old to follow a new address",
-                "upgrade flota there, or put the address back",
-            )
-
-
 def mixed_versions(nodes: Iterable[Node]) -> Iterator[Finding]:
     """Report nodes whose overlay traffic uses a different IP version than the other nodes."""
     if found := mismatch(nodes):
@@ -71,5 +48,5 @@ def without_ipv6(
             yield warning(
                 f"network {network.spec.annotations.name}",
                 f"it has no IPv6 on {', '.join(names)}: its MTU there is below 1280, or the kernel lacks IPv6",
-                "upgrade flota on all nodes, then remove the network and create it again with --ipv6",
+                "remove the network and create it again with --ipv6",
             )

@@ -28,11 +28,11 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cu
     for report in reports:
         if report.untried:
             what = f"trial networks could not be tried there: {report.untried}"
-            advice = _LATE if report.was_late else "upgrade flota there, or check again"
+            advice = _LATE if report.was_late else "check again"
             yield warning(f"node {names.node(report.node_id)}", what, advice)
     tunnelled = {(one.node_id, way.node_id) for one in reports for way in one.ways if is_tunnel_address(way.address)}
     if len(reports) > 1 and not is_cut and not any(one.trials or one.untried for one in reports):
-        yield warning("plain networks", "no packets were sent over networks", "upgrade flota on the leader")
+        yield warning("plain networks", "no packets were sent over networks", "check again")
     for kind, encrypted in (("plain", False), ("encrypted", True)):
         tried = [(one.node_id, trial) for one in reports for trial in one.trials if trial.encrypted == encrypted]
         # A WireGuard handshake may complete after one node's probe has timed out. Ignore that failure if the probe in

@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, NamedTuple
 import grpc
 
 from flota.cli.doctor import connectivity, network, subnets
-from flota.cli.doctor.addresses import mixed_versions, stale_advertised_addresses, without_ipv6
+from flota.cli.doctor.addresses import mixed_versions, without_ipv6
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.cli.doctor.problems import finding_of
-from flota.client.compat.calls import is_unimplemented
 from flota.client.session import failure_of
 from flota.specs.networks.required_tunnels import cuts
 from flota.v1.checks_pb2 import CheckNetworksRequest, CheckNodeRequest, NetworkReport
@@ -67,7 +66,7 @@ async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
         if error.code() == grpc.StatusCode.PERMISSION_DENIED and is_manager:
             advice = "an operator can: flota network doctor"
             return [*_notable(await _from_the_store(session)), warning(_AREA, what, advice)]
-        if is_unimplemented(error) or error.code() == grpc.StatusCode.PERMISSION_DENIED:
+        if error.code() == grpc.StatusCode.PERMISSION_DENIED:
             return [warning(_AREA, what, "run flota network doctor on a manager")]
         return [failure(_AREA, what, "are most managers up? flota node ls")]
     notable = _notable(found)
@@ -104,8 +103,6 @@ async def local_networks(session: Session) -> list[Finding]:
         bridges = await session.containers.ListBridges(ListBridgesRequest(), timeout=_LIST_LIMIT)
         listed = await session.containers.ListContainers(ListContainersRequest(), timeout=_LIST_LIMIT)
     except grpc.aio.AioRpcError as error:
-        if is_unimplemented(error):
-            return []
         what = f"the worker process does not answer: {failure_of(error, session.host)}"
         return [failure("swarm", what, "journalctl -u flota says more; systemctl restart flota stops no container")]
     used = {one.network_id for container in listed.containers for one in container.task.networks}
@@ -162,7 +159,6 @@ async def _check_all(session: Session) -> _Checked:
     found = [
         *subnets.subnets(cluster, networks.networks, nodes, tasks),
         *network.unchecked_nodes(nodes, reports, names),
-        *stale_advertised_addresses(nodes, polled),
         *mixed_versions(node for node in nodes if node.id in ranges),
         *without_ipv6(nodes, networks.networks, polled),
         *between_nodes(polled, names, encrypts, is_cut=any(cuts(nodes, cluster.spec.node_tunnels))),

@@ -49,7 +49,7 @@ def _with_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iter
     for node in up.values():
         name, reach = node.description.hostname, node.description.reach
         if not reach.HasField("key") and not is_required:
-            remedy = "install wireguard-tools and wireguard-go" if node.description.HasField("reach") else "upgrade it"
+            remedy = "install wireguard-tools and wireguard-go"
             harm = "its traffic with other places is not encrypted, and does not pass home routers"
             yield warning(f"node {name}", f"it has no tunnels: {harm}", remedy)
         for other in (up[node_id] for node_id in reach.unreached if node_id in up):

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flota.cli.doctor.finding import Finding, Verdict, ok, untried
+from flota.cli.doctor.finding import Finding, Verdict, ok
 from flota.cli.output.problems import acknowledgement_line
-from flota.client.compat.problems import EARLIER_RELEASE
 from flota.client.problems import list_problems
 from flota.specs.node_names import node_name
 from flota.specs.problems import FIREWALL_BYPASSED_CODE, is_advice, severity_word
@@ -48,8 +47,6 @@ async def swarm_problems(session: Session) -> list[Finding]:
 
 def finding_of(problem: Problem) -> Finding:
     area = _AREAS.get(problem.code.partition("-")[0], problem.topic)
-    if problem.code == EARLIER_RELEASE:
-        return untried(area, problem.text, problem.fix)
     acknowledged = acknowledgement_line(problem)
     text = f"{problem.text} ({acknowledged})" if acknowledged else problem.text
     return Finding(area, _verdict(problem), text, problem.fix, code=problem.code)

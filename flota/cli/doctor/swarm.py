@@ -30,7 +30,6 @@ def only_here(address: str) -> bool:
 def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
     """Check the daemon and this node's swarm membership."""
     from flota.v1 import clones
-    from flota.v1.error_reasons import Reason, reason_from_text
     from flota.v1.local_pb2 import InfoResponse
 
     if info.version != client_version:
@@ -47,7 +46,7 @@ def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
     match info.state:
         case InfoResponse.STATE_ERROR if info.is_clone:
             yield failure("swarm", info.error.removesuffix(f": {clones.REMEDY}"), clones.REMEDY)
-        case InfoResponse.STATE_ACTIVE if info.lacks_session or reason_from_text(info.error) is Reason.NO_SESSION:
+        case InfoResponse.STATE_ACTIVE if info.lacks_session:
             yield failure("swarm", info.error, f"tasks run on meanwhile; {RESTORE_QUORUM} on one that is left")
         case InfoResponse.STATE_ACTIVE if info.error:
             yield failure("swarm", info.error, "journalctl -u flota says more")

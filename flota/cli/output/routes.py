@@ -11,7 +11,6 @@ from urllib.parse import urlsplit
 
 from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
-from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import status_of
 from flota.client.site_certificates import certificate_for, certificates_for
 from flota.specs.routing.matching import Request, overridden_protocol, route_for, tls_for
@@ -58,9 +57,9 @@ async def listing(session: Session) -> Listing:
 
 
 async def listing_if_known(session: Session, nodes: Iterable[Node]) -> Listing:
-    """Like `listing`, but with no routes if the user lacks permission or the managers lack the RPC."""
+    """Like `listing`, but with no routes if the user lacks permission."""
     try:
-        answer = await unless_unimplemented(session.control.ListRoutes(ListRoutesRequest()), ListRoutesResponse())
+        answer = await session.control.ListRoutes(ListRoutesRequest())
     except Exception as error:
         if status_of(error) != "PERMISSION_DENIED":
             raise

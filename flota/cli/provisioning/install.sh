@@ -21,7 +21,6 @@ apt_get() {
     tries=$((tries + 1)); sleep 5
   done
 }
-had_haproxy=$(command -v haproxy)
 # Without apparmor_parser, containers would run unconfined on a kernel with AppArmor.
 [ "$(cat /sys/module/apparmor/parameters/enabled 2>/dev/null)" = Y ] && ! command -v apparmor_parser >/dev/null \
   && also=apparmor || also=
@@ -32,8 +31,6 @@ apt_get update -q
 apt_get install -qy --no-install-recommends --no-remove --allow-downgrades --reinstall \
   -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "$new" $also \
   || { rm -f "$new"; fail "apt failed: $(grep -E -m 2 '^E: |Depends: ' "$log" | tr -s ' \n' ' ')(all of it: $log)"; }
-# flota runs HAProxy itself. Packages before 0.3.0 leave its service running.
-[ -n "$had_haproxy" ] || systemctl disable --quiet --now haproxy.service >>"$log" 2>&1
 flota info >/dev/null 2>>"$log" \
   || fail "flota is installed, but its daemon does not answer: $(tail -n 1 "$log") (see journalctl -u flota)"
 mv "$new" "$file"

@@ -125,10 +125,7 @@ async def check_network(session: Session, added: Collection[str]) -> tuple[list[
 
 
 def _untested(reports: Sequence[NetworkReport], added: Collection[str], names: Names) -> Iterator[Finding]:
-    """Report a failure for each added node that sent no probes because the node, or all its peers, timed out.
-
-    A node that sent none because of an earlier release gets only a warning, elsewhere.
-    """
+    """Report a failure for each added node that sent no probes because the node, or all its peers, timed out."""
     late = ", ".join(sorted(names.node(one.node_id) for one in reports if one.was_late))
     for report in reports:
         if late and report.node_id in added and not report.trials and not report.error:
@@ -218,7 +215,7 @@ class _NodeProbes:
 
     def unanswered_tcp_ports(self) -> Iterator[Opening]:
         for port in self._report.ports:
-            # Skip services' published ports. A leader of an earlier release probes them instead of the nodes' ports.
+            # Skip services' published ports.
             if port.service or port.answer != CheckedPort.ANSWER_NONE or port.node_id not in self._nodes:
                 continue
             if port.port in VOLUME_PORTS:

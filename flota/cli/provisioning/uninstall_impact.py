@@ -8,16 +8,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from flota.cli.upgrade.plan import in_order
-from flota.client.compat.calls import unless_unimplemented
 from flota.client.session import Session
-from flota.specs.constraints import placement_selects
 from flota.specs.services.task_images import images_of
 from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListServicesRequest, ListTasksRequest
 from flota.v1.disks_pb2 import NodeDiskRequest
 from flota.v1.local_pb2 import Image
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.reboots_pb2 import MaintenancePlan, PlanMaintenanceRequest, PlannedTask
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from flota.v1.reboots_pb2 import PlanMaintenanceRequest, PlannedTask
+from flota.v1.types_pb2 import NodeState, TaskState
 from flota.v1.volume_copies_pb2 import ListHomesRequest
 
 
@@ -27,7 +25,7 @@ async def before_drain(session: Session, node: Node) -> list[str]:
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
     others = [one for one in nodes if one.id != node.id and one.status.state == NodeState.NODE_STATE_READY]
     found = []
-    if names := await _pinned_services(session, node, services, others):
+    if names := await _pinned_services(session, node, services):
         found.append(f"no other node may run service {', '.join(names)}: change its constraints, or add a node")
     if names := await _only_images(session, node, services, others):
         found.append(f"no other node has image {', '.join(names)}: wait for its copy, or push it to a registry")
@@ -41,23 +39,13 @@ async def after_drain(session: Session, node: Node) -> list[str]:
     return [f"volume {', '.join(names)} has not moved: flota volume move or rm"] if names else []
 
 
-async def _pinned_services(
-    session: Session, node: Node, services: Sequence[Service], others: Sequence[Node]
-) -> list[str]:
+async def _pinned_services(session: Session, node: Node, services: Sequence[Service]) -> list[str]:
     filters = ListFilters(node_ids=[node.id], desired_states=[TaskState.TASK_STATE_RUNNING])
     here = {task.service_id for task in (await session.control.ListTasks(ListTasksRequest(filters=filters))).tasks}
-    active = [one for one in others if one.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE]
-    call = session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=True))
-    plan = await unless_unimplemented(call, MaintenancePlan())
+    plan = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=True))
     stranded = {task.service_id for task in plan.tasks if task.outcome == PlannedTask.OUTCOME_NO_ROOM}
     stranded |= here & {task.service_id for task in plan.tasks if task.has_no_other_node}
-    return sorted(
-        service.spec.annotations.name
-        for service in services
-        if service.id in stranded
-        # Managers before 0.6.0 do not set `has_no_other_node`.
-        or (service.id in here and not any(placement_selects(service.spec, other) for other in active))
-    )
+    return sorted(service.spec.annotations.name for service in services if service.id in stranded)
 
 
 async def _only_images(session: Session, node: Node, services: Sequence[Service], others: Sequence[Node]) -> list[str]:

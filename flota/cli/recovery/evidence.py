@@ -63,7 +63,7 @@ def _conflicts(
             continue
         known = {user for user, service in services.items() if _mounts(service, name)}
         if not backup.HasField("users"):
-            # Workers before 0.4.0 do not record a volume's services, so any service may have switched to this volume.
+            # Backups from before 0.4.0 lack the volume's services, so any service may have switched to this volume.
             for one in () if known else _superseded(volumes, list(services.values()), backup, later):
                 yield one, f"volume {name} was backed up after the swarm, and may have taken its place"
             continue

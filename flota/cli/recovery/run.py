@@ -23,11 +23,10 @@ from flota.cli.recovery.target_contents import Contents, catalog_of, read_conten
 from flota.client.formatting import seconds_of, since
 from flota.client.session import Session
 from flota.specs.recovery import is_unfinished
-from flota.v1 import features
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, StartRecoveredServicesRequest
 from flota.v1.control_pb2 import GetClusterRequest, ListServicesRequest
 from flota.v1.local_pb2 import InfoResponse, RestoreRequest
-from flota.v1.objects_pb2 import Node, NodeDescription
+from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.types_pb2 import NodeRole
 
@@ -62,8 +61,6 @@ async def recover(session: Session, request: Request) -> None:
     """Run the recovery. Raises CommandFailed unless everything is restored; also ResticError and FlotaError."""
     session.require_one_node()
     began, info = time.monotonic(), await session.info()
-    if not features.supports(Node(description=info.description), features.STORED_RECOVERY):
-        raise CommandFailed(f"the daemon runs flota {info.version}, which is too old for this command: upgrade it")
     is_new = info.state == InfoResponse.STATE_INACTIVE or request.dry_run
     targets = await (_begin(session, request, info.description) if is_new else _resume(session, request, info))
     if request.dry_run:

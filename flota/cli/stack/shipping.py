@@ -20,8 +20,7 @@ from flota.specs.ownership import STACK
 from flota.specs.services.task_images import images_of
 from flota.stacks.orphaned_data import deployed_storage, how_to_fill
 from flota.stacks.project_files import entries, has_content, is_placeholder
-from flota.v1 import features
-from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest, ListServicesRequest
+from flota.v1.control_pb2 import ListNodesRequest, ListServicesRequest
 from flota.v1.local_pb2 import ResolveImageRequest
 
 if TYPE_CHECKING:
@@ -107,10 +106,6 @@ async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
 
 
 async def _check(session: Session, stack: Stack) -> None:
-    # Only a leader with this feature checks that no deployed service loses its data.
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, features.SHIPPED_FILES):
-        raise CommandFailed(features.refusal(cluster, features.SHIPPED_FILES, "--ship-files"))
     if stack.is_too_large_for_leader:
         raise CommandFailed(f"stack {stack.name} is too large for --ship-files, which needs the leader to deploy it")
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes if stack.local_data else ()

@@ -9,12 +9,11 @@ from typing import TYPE_CHECKING
 from flota.cli.failures import BadFlag
 from flota.cli.output.colours import wanted
 from flota.cli.output.screen import echo
-from flota.client.errors import ClientError, Missing, Refused
+from flota.client.errors import ClientError, Missing
 
 if TYPE_CHECKING:
     from flota.cli.arguments.log_options import LogFlags
     from flota.cli.session import Session
-    from flota.v1.features import Feature
     from flota.v1.logs_pb2 import LogSelector
     from flota.v1.objects_pb2 import Service, Task
 
@@ -37,7 +36,6 @@ async def show_logs(
     from flota.cli.streams.logs import Style, Writer
     from flota.client.logs import follow
     from flota.specs.services.replicas import has_one_replica
-    from flota.v1 import features
     from flota.v1.logs_pb2 import LogSelector
 
     options = flags.request()
@@ -49,8 +47,6 @@ async def show_logs(
         services = [one for one in services if any(route.access_log for route in one.spec.routes)] or services
         stack, archived = "", None
     options.archived = archived is not None
-    if flags.grep:
-        await _require(session, features.LOG_ARCHIVE if options.text else features.LOG_SEARCH)
     slots = [*(service.spec.replicated.replicas for service in services), *(task.slot for task in tasks)]
     style = Style(flags, colour=wanted(), slot_width=len(str(max(slots, default=0))))
     service_ids = [service.id for service in services]
@@ -69,20 +65,9 @@ async def show_logs(
     await while_read(follow(session, selector, options, Writer(session, style)))
 
 
-async def _require(session: Session, feature: Feature) -> None:
-    """Raise Refused unless all managers have the feature. A leader of an earlier release would ignore --grep."""
-    from flota.v1 import features
-    from flota.v1.control_pb2 import GetClusterRequest
-
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, feature):
-        raise Refused(features.refusal(cluster, feature))
-
-
 async def purge_logs(session: Session, flags: LogFlags, name: str, names: LogSelector) -> None:
     """Delete the archived logs that `names` selects, which the user has typed as `name`."""
     from flota.specs.syntax.units import format_size
-    from flota.v1 import features
     from flota.v1.logs_pb2 import PurgeLogsRequest
 
     if flags.request().ListFields() or flags.form:
@@ -90,7 +75,6 @@ async def purge_logs(session: Session, flags: LogFlags, name: str, names: LogSel
             "--purge deletes whole logs: it cannot be used with --grep, --since, --until, --tail, --follow, "
             "--access or --format"
         )
-    await _require(session, features.LOG_ARCHIVE)
     done = await session.disks.PurgeLogs(PurgeLogsRequest(selector=names))
     if done.deleted:
         echo(f"Deleted the archived logs of {_tasks(done.deleted)}, {format_size(done.bytes)}.")

@@ -12,14 +12,12 @@ import grpc
 from flota.cli.failures import INTERRUPTED, CommandFailed, ConnectionLost
 from flota.cli.streams.exec_session import Conversation, is_broken
 from flota.client import lookup
-from flota.client.errors import Missing, Refused, Unavailable
+from flota.client.errors import Missing, Unavailable
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
 from flota.specs.services.task_names import splits_of
 from flota.specs.status_phrases import causes_of
-from flota.v1 import features
-from flota.v1.control_pb2 import GetClusterRequest, ProcessOptions
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.tasks_pb2 import AttachStart, SignalTaskRequest
@@ -29,18 +27,6 @@ from flota.v1.types_pb2 import TaskState
 _REPORT_TIMEOUT = 60.0
 _KILLED = 137
 _NOT_RUNNING = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
-
-
-async def check_supported(session: Session, process: ProcessOptions) -> None:
-    """Raise Refused if a leader of an earlier release might ignore the options."""
-    if process.ListFields():
-        await _check_feature(session, features.PROCESS_OPTIONS)
-
-
-async def _check_feature(session: Session, feature: features.Feature) -> None:
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, feature):
-        raise Refused(features.refusal(cluster, feature))
 
 
 async def find_service(session: Session, wanted: str) -> tuple[Service, str]:
@@ -53,7 +39,6 @@ async def find_service(session: Session, wanted: str) -> tuple[Service, str]:
                 continue
             with suppress(Missing):
                 service = await lookup.service(session, name)
-                await _check_feature(session, features.MAINTENANCE_TASKS)
                 return service, slot
         raise
 

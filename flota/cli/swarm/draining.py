@@ -17,7 +17,6 @@ from flota.cli.failures import CommandFailed
 from flota.cli.output.repeats import echo_new
 from flota.cli.output.screen import echo
 from flota.cli.service.shortfalls import shortfalls
-from flota.client.compat.calls import unless_unimplemented
 from flota.client.summaries import display_name
 from flota.client.waiting import failure_report
 from flota.client.watch import Selector, View, watch_until
@@ -163,11 +162,11 @@ async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
     """Return a line for each volume that is still on the node, and whether any of these volumes can move."""
     from flota.cli.volumes.moves import activity
     from flota.v1.volume_moves import is_unfinished
-    from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest, ListVolumeMovesResponse
+    from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest
 
     try:
         call = session.moves.ListVolumeMoves(ListVolumeMovesRequest(leaving_node_id=node.id))
-        answer = await unless_unimplemented(call, ListVolumeMovesResponse())
+        answer = await call
     except grpc.aio.AioRpcError as error:
         if error.code() != grpc.StatusCode.UNAVAILABLE:
             raise

@@ -44,16 +44,15 @@ async def warn_of_reboots(session: Session, nodes: Sequence[Node]) -> None:
             for node in nodes:
                 with suppress(grpc.RpcError):
                     plans[node.id] = await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id))
-    _warn(session, plans.values(), drain=False)
+    _warn(session, plans.values())
     if unchecked := [node_name(node) for node in nodes if node.id not in plans]:
         more = f" and {len(unchecked) - 1} more" if len(unchecked) > 1 else ""
         text = f"could not check the effects of the reboot on the data of {unchecked[0]}{more}"
         session.warn(Finding(text, remedy=f"to see them: flota node reboot --dry-run {unchecked[0]}"))
 
 
-def _warn(session: Session, plans: Iterable[MaintenancePlan], *, drain: bool) -> None:
-    change = f"the {'drain' if drain else 'reboot'} on data"
-    for finding in dict.fromkeys(finding for plan in plans for finding in findings_of(plan, change)):
+def _warn(session: Session, plans: Iterable[MaintenancePlan]) -> None:
+    for finding in dict.fromkeys(finding for plan in plans for finding in findings_of(plan)):
         session.warn(finding)
 
 
@@ -63,7 +62,7 @@ async def print_plans(session: Session, nodes: Sequence[Node], *, drain: bool, f
         (node, await session.control.PlanMaintenance(PlanMaintenanceRequest(node_id=node.id, drain=drain)))
         for node in nodes
     ]
-    _warn(session, (plan for _, plan in plans), drain=drain)
+    _warn(session, (plan for _, plan in plans))
     if form:
         print_data([_plan_data(node, plan) for node, plan in plans], form)
     else:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 from flota.cli.output.sizes import listed_size
 from flota.cli.session import warn
-from flota.client.compat.calls import unless_unimplemented
 
 if TYPE_CHECKING:
     from google.protobuf.timestamp_pb2 import Timestamp
@@ -79,15 +78,14 @@ def _describe(transfer: TransferProgress) -> str:
 async def homes(session: Session, *names: str, limit: float | None = None) -> Homes:
     """Fetch the volumes' homes from the leader.
 
-    The result is empty on a worker, with managers of an earlier release, or if no leader responds in `limit` seconds.
+    The result is empty on a worker, or if no leader responds in `limit` seconds.
     """
     import grpc
 
     from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse
 
     try:
-        call = session.volume_copies.ListHomes(ListHomesRequest(names=names), timeout=limit)
-        return Homes(await unless_unimplemented(call, ListHomesResponse()))
+        return Homes(await session.volume_copies.ListHomes(ListHomesRequest(names=names), timeout=limit))
     except grpc.aio.AioRpcError as error:
         if limit is None and error.code() != grpc.StatusCode.FAILED_PRECONDITION:
             raise

@@ -1,6 +1,6 @@
 """Deploys a stack from the client, with one API call per object.
 
-This is used below feature level 4, and for stacks that are too large for the leader to store. The managers check all
+This is used for stacks that are too large for the leader to store. The managers check all
 changes first (CheckChanges). The deploy lock and the stack's revisions are stored as configs. The deploy stops if the
 client exits.
 """
@@ -17,12 +17,10 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from flota.base.wall_time import wall_time
-from flota.client.compat.calls import is_unimplemented
 from flota.client.compat.deploy_lock import deploy_lock, who
 from flota.client.compat.removed_tasks import wait_until_gone
 from flota.client.compat.rollouts import stored_or_evaluated
 from flota.client.compat.rotations import external_versions, older_values
-from flota.client.compat.routes import fit_to_managers
 from flota.client.errors import ClientError, NotConverged, Refused
 from flota.client.lines import lines_of, multiline
 from flota.client.retry import retry_on_conflict
@@ -38,7 +36,7 @@ from flota.stacks.fingerprint import same_secret
 from flota.stacks.plan import DeployPlan
 from flota.stacks.plan import plan as make_plan
 from flota.v1 import control_pb2 as api
-from flota.v1.error_reasons import reason_from_text, refused_change
+from flota.v1.error_reasons import refused_change
 from flota.v1.stack_pb2 import StackChange, StackEvent
 from flota.v1.task_states import is_wanted
 
@@ -86,20 +84,10 @@ async def deploy(
         await executor.run(changes[end:])
 
 
-async def remove(session: Session, name: str, detach: bool, reporter: Reporter) -> None:
-    """Remove a stack. Objects that cannot be removed are reported to `reporter`."""
-    async with deploy_lock(session, name, reporter.say):
-        await _Executor(session, name, reporter, None).run(
-            planned.removal_changes(await inventory(session, name), detach)
-        )
-
-
 async def _plan(
     session: Session, stack: Stack, options: Options, keep_objects: bool
 ) -> tuple[DeployPlan, list[StackChange], tuple[str, str, str] | None]:
     """Return the plan, its changes, and the first change that the managers would refuse, as (kind, name, reason)."""
-    for spec in stack.services:
-        await fit_to_managers(session.control, spec)
     existing = await inventory(session, stack.name)
     if stack.additions:
         stack = copy.copy(stack)
@@ -149,13 +137,10 @@ async def first_refusal(
         details = error.details() or ""
         if error.code() == grpc.StatusCode.UNAVAILABLE:
             raise
-        if is_unimplemented(error) and details.startswith("Method not found"):
-            # Older managers do not support this check. They reject an invalid object only when it is created.
-            return None
         if (refused := refused_change(names_in(error), details)) is None:
             return "stack", stack, details
         kind, name, why = refused
-        return kind, name, planned.with_hint(kind, why, reason_of(error) or reason_from_text(why))
+        return kind, name, planned.with_hint(kind, why, reason_of(error))
     return None
 
 
@@ -196,9 +181,6 @@ class _Executor:
                     await wait_until_gone(self._session, list(change.service_ids), change.stopped_is_enough)
                 case StackChange.ACTION_TRIM_HISTORY:
                     await self._trim_history()
-                case StackChange.ACTION_REMOVE_HISTORY:
-                    for revision in (await inventory(self._session, self._name)).revisions:
-                        await self._remove_quietly("config", revision.id)
                 case _:
                     await self._write(change)
 

@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
-from flota.client.compat.calls import is_unimplemented
 from flota.client.errors import Conflict
 from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
@@ -161,10 +160,6 @@ class DeployLock:
                     return
                 heard = loop.time()
             except grpc.aio.AioRpcError as error:
-                if is_unimplemented(error):
-                    # Older managers do not support renewing the lock. They also do not let another process take it
-                    # over.
-                    await loop.create_future()
                 if error.code() != grpc.StatusCode.UNAVAILABLE or loop.time() - heard > LEASE_SECONDS:
                     return
 

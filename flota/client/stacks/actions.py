@@ -21,20 +21,16 @@ from flota.client.image_pins import keep_mounts_pinned, pin_all
 from flota.client.registry_auth import credentials_for
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
-from flota.client.stacks.inventory import inventory, leader_deploys, services_of
+from flota.client.stacks.inventory import inventory, services_of
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.queueing import Call, submit
-from flota.client.stacks.releases import check_supported
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
 from flota.specs.findings import Finding, Severity, at_least
-from flota.stacks.additions import apply_additions
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import DeployPlan
 from flota.stacks.records import stack_of
 from flota.stacks.translation.names import IMAGE
-from flota.v1 import features
 from flota.v1 import stack_pb2 as api
-from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.network_options import PREDEFINED
 
 if TYPE_CHECKING:
@@ -47,10 +43,10 @@ _ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBA
 async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[DeployPlan, list[str]]:
     """Return the plan for deploying `stack`, and its findings."""
     stack, warnings = await _with_digests(session, stack, options)
-    warnings[:0] = await _of_files(session, stack)
+    warnings[:0] = _of_files(stack)
     if stack.is_too_large_for_leader:
         warnings.append("could not check the effects on data and placement: the stack is too large for the leader")
-    if stack.is_too_large_for_leader or not await leader_deploys(session):
+    if stack.is_too_large_for_leader:
         return await client_side.plan(session, stack, options), warnings
     made, more = await _ask_for_plan(session, stack.name, _input(stack, options))
     return made, list(dict.fromkeys(warnings + more))
@@ -59,7 +55,7 @@ async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> 
 async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[DeployPlan, list[str]]:
     """Return the plan for a rollback to `revision`, and warnings."""
     stack = stack_of(name, revision)
-    if not stack.is_too_large_for_leader and await leader_deploys(session):
+    if not stack.is_too_large_for_leader:
         return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
     options = Options(prune=True)
     stack, warnings = await _with_digests(session, stack, options)
@@ -72,13 +68,11 @@ async def deploy(
     """Deploy `stack`, and wait until it has converged unless detached."""
     reporter = reporter or SessionReporter(session)
     await check_not_handed_back(session, stack.name)
-    for finding in (*await _of_files(session, stack), *await left_in_docker(session, stack)):
+    for finding in (*_of_files(stack), *await left_in_docker(session, stack)):
         reporter.warn_once(finding)
     await check_external(session, stack, "is declared as external")
-    if options.on_failure:
-        await check_supported(session, "--on-failure")
-        if stack.is_too_large_for_leader:
-            raise Refused(f"stack {stack.name} is too large for --on-failure, which needs the leader to deploy it")
+    if options.on_failure and stack.is_too_large_for_leader:
+        raise Refused(f"stack {stack.name} is too large for --on-failure, which needs the leader to deploy it")
     if (from_git := (await followed(session)).get(stack.name)) is not None:
         reporter.warn(deploy_warning(from_git))
     prepare = _preparer(session, stack, options, reporter)
@@ -142,11 +136,6 @@ async def remove(
         # An empty name, used as a filter, would select every stack.
         return None
     existing = await inventory(session, name)
-    if not await leader_deploys(session):
-        if not existing:
-            return None
-        await client_side.remove(session, name, detach, reporter)
-        return reporter.not_removed
     known = await session.control.GetStack(api.GetStackRequest(name=name, with_revisions=not existing))
     if not (existing or known.revisions or known.running or name in await followed(session)):
         return None
@@ -177,15 +166,8 @@ async def _run(
             reporter.warn(warning)
 
     work: Awaitable[None]
-    if not await leader_deploys(session):
-        work = without_leader()
-    elif stack.is_too_large_for_leader:
-        reporter.warn(
-            f"stack {stack.name} has more than {MAX_OBJECTS:,} objects or {MAX_BYTES >> 20}MiB: "
-            "this client deploys it, and the deploy stops if the client does. It is not a release: "
-            "release commands and canaries do not hold back other services, pruned services are removed first, "
-            "scheduled jobs switch at once, and after a failure the stack is neither held nor rolled back as a whole"
-        )
+    if stack.is_too_large_for_leader:
+        _warn_of_size(stack, reporter)
         work = without_leader()
     else:
         run_id = await submit(session, stack.name, _run_options(options), reporter, call)
@@ -203,16 +185,19 @@ async def _run(
         reporter.say(f"Nothing changed: stack {stack.name} is what the files say")
 
 
-async def _of_files(session: Session, stack: Stack) -> list[Finding]:
-    """The findings from reading the files. The notes are left to a leader that knows which of them are new."""
+def _warn_of_size(stack: Stack, reporter: Reporter) -> None:
+    reporter.warn(
+        f"stack {stack.name} has more than {MAX_OBJECTS:,} objects or {MAX_BYTES >> 20}MiB: "
+        "this client deploys it, and the deploy stops if the client does. It is not a release: "
+        "release commands and canaries do not hold back other services, pruned services are removed first, "
+        "scheduled jobs switch at once, and after a failure the stack is neither held nor rolled back as a whole"
+    )
+
+
+def _of_files(stack: Stack) -> list[Finding]:
+    """The findings from reading the files. The leader adds the notes that are new, unless the stack is too large."""
     warnings = at_least(Severity.WARNING, stack.warnings)
-    if stack.is_too_large_for_leader or not (stack.notes or stack.additions):
-        return [*warnings, *stack.notes]
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if features.supports(cluster, features.STACK_RUNS) and not features.supports(cluster, features.STACK_ADDITIONS):
-        # A leader before 0.5.0 drops the additions without a finding.
-        warnings += apply_additions(copy.copy(stack), {}, cluster)
-    return warnings if features.supports(cluster, features.SHOWN_NOTES) else [*warnings, *stack.notes]
+    return [*warnings, *stack.notes] if stack.is_too_large_for_leader else warnings
 
 
 def _preparer(session: Session, stack: Stack, options: Options, reporter: Reporter) -> Callable[[], Awaitable[Stack]]:
@@ -273,7 +258,7 @@ async def check_external(session: Session, stack: Stack, why: str) -> None:
 
 async def _ask_for_plan(session: Session, name: str, given: api.DeployInput) -> tuple[DeployPlan, list[str]]:
     answer = await session.control.PlanStack(api.PlanStackRequest(name=name, input=given))
-    return DeployPlan.from_message(name, answer.plan), list(findings_of(answer.plan, "the deploy"))
+    return DeployPlan.from_message(name, answer.plan), list(findings_of(answer.plan))
 
 
 def _input(stack: Stack, options: Options) -> api.DeployInput:

@@ -26,7 +26,6 @@ from flota.stacks.build_order import prerequisites, providers
 from flota.stacks.errors import one_line
 from flota.stacks.translation.builds import Build
 from flota.stacks.translation.ordering import in_order
-from flota.v1 import features
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image
 from flota.v1.platforms import ALSO, architecture_in, architecture_of, normal_architecture
@@ -152,7 +151,7 @@ def _keep_on_architectures(spec: ServiceSpec, stack: Stack, built: Built, swarm:
         return []
     # An image shared with another service may have architectures that this service's `platform` excludes.
     kept = sorted(allowed & has if placement.platforms else has)
-    reasons = [_why_missing(architecture, used, built, swarm) for architecture in sorted(allowed - has)]
+    reasons = [_why_missing(architecture, used, built) for architecture in sorted(allowed - has)]
     if not kept:
         raise ClientError(f"service {name} has no image for the nodes on which it may run: {reasons[0]}")
     del placement.platforms[:]
@@ -160,12 +159,10 @@ def _keep_on_architectures(spec: ServiceSpec, stack: Stack, built: Built, swarm:
     return [f"service {name} runs only on {', '.join(kept)}: {reason}" for reason in reasons]
 
 
-def _why_missing(architecture: str, used: Iterable[Build], built: Built, swarm: Swarm) -> str:
+def _why_missing(architecture: str, used: Iterable[Build], built: Built) -> str:
     one = next(one for one in used if architecture not in built.images[one.service])
     if failure := built.failures[one.service].get(architecture):
         return f"its build for {architecture} failed: {one_line(failure)}"
-    if not swarm.has_variants:
-        return features.refusal(None, features.IMAGE_VARIANTS, f"a build for {architecture}")
     return f"the platforms of its build do not include {architecture}"
 
 

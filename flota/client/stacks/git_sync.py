@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.formatting import since
 from flota.client.lines import multiline
@@ -20,7 +19,6 @@ from flota.v1.following_pb2 import (
     FollowedStack,
     FollowStatus,
     ListFollowedStacksRequest,
-    ListFollowedStacksResponse,
 )
 
 if TYPE_CHECKING:
@@ -32,8 +30,7 @@ _POLL_INTERVAL = 0.3
 
 async def followed(session: Session) -> dict[str, FollowedStack]:
     """The stacks that follow a repository, by name."""
-    call = session.control.ListFollowedStacks(ListFollowedStacksRequest())
-    answer = await unless_unimplemented(call, ListFollowedStacksResponse())
+    answer = await session.control.ListFollowedStacks(ListFollowedStacksRequest())
     return {stack.name: stack for stack in answer.stacks}
 
 

@@ -10,7 +10,6 @@ from flota.client.errors import Missing
 from flota.stacks.model import StackState
 from flota.stacks.records import from_config, unpack
 from flota.stacks.translation.names import NAMESPACE
-from flota.v1 import features
 from flota.v1.stack_records import is_record
 
 if TYPE_CHECKING:
@@ -86,21 +85,11 @@ async def tasks_of(session: Session, service_ids: list[str]) -> list[Task]:
     return list((await session.control.ListTasks(request)).tasks)
 
 
-async def leader_deploys(session: Session) -> bool:
-    """Whether all managers are new enough to deploy stacks themselves."""
-    from flota.v1.control_pb2 import GetClusterRequest
-
-    return features.supports((await session.control.GetCluster(GetClusterRequest())).cluster, features.STACK_RUNS)
-
-
 async def history(session: Session, name: str) -> list[Revision]:
     """The revisions of a stack, the newest first."""
     from flota.v1.stack_pb2 import GetStackRequest
 
-    if await leader_deploys(session):
-        stored = list((await session.control.GetStack(GetStackRequest(name=name, with_revisions=True))).revisions)
-    else:
-        stored = (await inventory(session, name)).revisions
+    stored = (await session.control.GetStack(GetStackRequest(name=name, with_revisions=True))).revisions
     return [
         Revision(revision, each.outcome, each.unproven_services)
         for each in stored

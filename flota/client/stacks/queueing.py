@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from flota.client.compat.calls import unless_unimplemented
 from flota.client.errors import Conflict, Forbidden, Refused
+from flota.client.lines import error_line
 from flota.client.reconnect import until_true
 from flota.client.stacks.reporting import Reporter
+from flota.rpc.errors import names_in, reason_of
 from flota.v1.ids import new_id
-from flota.v1.stack_pb2 import GetStackRequest, QueueForStackRequest, QueueForStackResponse, RunOptions
+from flota.v1.stack_pb2 import QueueForStackRequest, QueueForStackResponse, RunOptions
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -63,7 +64,8 @@ async def _submit(place: _Place, call: Callable[[], Awaitable[str]]) -> str | No
             return await call()
         except grpc.aio.AioRpcError as error:
             if error.code() in _REFUSALS:
-                raise _REFUSALS[error.code()](error.details() or "") from None
+                line = error_line(error.details() or "", reason_of(error), names_in(error))
+                raise _REFUSALS[error.code()](line) from None
             if error.code() != grpc.StatusCode.ABORTED:
                 raise
         finally:
@@ -104,17 +106,12 @@ class _Place:
 
     async def _poll(self) -> QueueForStackResponse:
         try:
-            answer = await unless_unimplemented(self._send(QueueForStackRequest.ACTION_JOIN), None)
+            return await self._send(QueueForStackRequest.ACTION_JOIN)
         except grpc.aio.AioRpcError as error:
             if error.code() != grpc.StatusCode.PERMISSION_DENIED:
                 raise
             # The request for the run gets the same refusal, with the name of the user's command.
             return QueueForStackResponse(has_turn=True)
-        if answer is not None:
-            return answer
-        # Managers before 0.8.0 have no queue.
-        holder = (await self._session.control.GetStack(GetStackRequest(name=self._name))).locked_by
-        return QueueForStackResponse(has_turn=not holder, waits_for=holder)
 
     async def _send(self, action: QueueForStackRequest.Action.ValueType) -> QueueForStackResponse:
         options = self._options

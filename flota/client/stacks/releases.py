@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flota.client.compat.calls import unless_unimplemented
-from flota.client.errors import Refused
 from flota.client.stacks.progress import RunWatcher
-from flota.v1 import features
-from flota.v1.control_pb2 import GetClusterRequest
-from flota.v1.stack_pb2 import DecideReleaseRequest, GetStackRequest, GetStackResponse, Release
+from flota.v1.stack_pb2 import DecideReleaseRequest, GetStackRequest, Release
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -18,15 +14,7 @@ if TYPE_CHECKING:
 
 async def release_of(session: Session, name: str) -> Release:
     """The newest release of a stack; empty if the managers know none."""
-    call = session.control.GetStack(GetStackRequest(name=name))
-    return (await unless_unimplemented(call, GetStackResponse())).release
-
-
-async def check_supported(session: Session, what: str) -> None:
-    """Raise Refused if an older manager could become the leader. Such a leader would ignore the option `what`."""
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, features.ORDERED_RELEASES):
-        raise Refused(features.refusal(cluster, features.ORDERED_RELEASES, what))
+    return (await session.control.GetStack(GetStackRequest(name=name))).release
 
 
 async def decide(session: Session, name: str, reporter: Reporter, *, aborts: bool, detach: bool = False) -> None:

@@ -21,7 +21,7 @@ from flota.docker_api.translation import build as shapes
 from flota.rpc.errors import FailedPrecondition, names_in, reason_of
 from flota.rpc.uploads import exchange
 from flota.specs.docker_api.filters import select
-from flota.v1.error_reasons import Reason, with_names
+from flota.v1.error_reasons import Reason
 from flota.v1.local_pb2 import (
     BuildImageMessage,
     BuildImageRequest,
@@ -75,7 +75,7 @@ async def _next(messages: AsyncIterator[BuildImageMessage]) -> BuildImageMessage
     try:
         return await anext(messages, None)
     except grpc.aio.AioRpcError as error:
-        reason, run = with_names(reason_of(error), names_in(error), error.details() or "")
+        reason, run = reason_of(error), names_in(error)
         if reason is not Reason.RUN_FAILED or not run:
             raise
         command = run["command"] if run["command"].startswith("[") else f"/bin/sh -c {run['command']}"

@@ -10,18 +10,15 @@ from aiohttp import web
 from flota.docker_api import rotations, sharing
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import original_spec, requests
-from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
 from flota.specs.docker_api.swarm_filters import SERVICES
 from flota.specs.docker_json import keep_allow_lists, keep_ours
 from flota.specs.ineffective import clean_service
-from flota.specs.routing import earlier_releases
 from flota.specs.syntax import traefik
-from flota.v1 import features
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
-    GetClusterRequest,
     GetServiceRequest,
     ListNetworksRequest,
     ListServicesRequest,
@@ -158,13 +155,7 @@ async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) ->
     if traefik.traefik_labels(asked) == traefik.traefik_labels(stored):
         return []
     services = (await call.backend.control.ListServices(ListServicesRequest())).services
-    warnings = traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
-    # Check the feature level here. An older leader would accept Traefik-style routers, but requests to them would get
-    # 403.
-    cluster = (await call.backend.control.GetCluster(GetClusterRequest())).cluster
-    if not features.supports(cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(asked)):
-        raise FailedPrecondition(features.refusal(cluster, features.ROUTERS, what))
-    return warnings
+    return traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
 
 
 async def remove(call: Call) -> web.StreamResponse:

@@ -130,7 +130,7 @@ def on_request(tables: ReadTables, target: str, volume: str, node_id: str) -> Se
     if not places:
         places = {_any_ready(holders)} if is_share(volume, holders) else {node.id for node in holders}
     if not places or (node_id and node_id not in places | {node.id for node in holders}):
-        raise NotFound(f"no such volume{' on that node' if node_id else ''}: {volume}")
+        raise NotFound.of("volume", volume, f"no such volume{' on that node' if node_id else ''}: {volume}")
     if not node_id and len(places) > 1:
         names = ", ".join(sorted(node.description.hostname for node in holders))
         raise FailedPrecondition(f"volume {volume} is on {names}: say which with --node")

@@ -121,7 +121,7 @@ class VolumeMoves(volume_transfers_pb2_grpc.VolumeMovesServicer):
             found = [home_writes.first_home(name, node, store) for node in store.nodes.by("volume", name)]
         found = [home for home in found if source in ("", home.node_id)]
         if not found:
-            raise NotFound(f"no such volume{f' on {request.from_node}' if source else ''}: {name}")
+            raise NotFound.of("volume", name, f"no such volume{f' on {request.from_node}' if source else ''}: {name}")
         if len(found) > 1:
             places = ", ".join(sorted(home.hostname for home in found))
             raise InvalidArgument(f"there is a volume {name} on each of {places}: choose one with --from")

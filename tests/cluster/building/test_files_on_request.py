@@ -28,7 +28,7 @@ async def build_on_request(node, directory, dockerfile, claimed=(), **given):
     async for message in node.builder.build(BuildSpec.of(options), requests()):
         if message.HasField("question"):
             unchanged = Unchanged(message.question.kept)
-            data = b"".join(tar_of(directory, "", None, message.question.paths, unchanged=unchanged))
+            data = b"".join(tar_of(directory, None, message.question.paths, unchanged=unchanged))
             with tarfile.open(fileobj=io.BytesIO(data)) as tar:
                 sent.update(entry.name for entry in tar if entry.isfile())
             replies.put_nowait(BuildImageRequest(data=data))
@@ -64,7 +64,7 @@ def test_only_needed_files_are_sent(node, context, instructions, needed):
     dockerfile = f"FROM busybox AS base\n{instructions}"
     image_id, sent = node.run(build_on_request(node, context, dockerfile))
     assert sent == needed
-    assert node.build(dockerfile, b"".join(tar_of(context, ""))).id == image_id
+    assert node.build(dockerfile, b"".join(tar_of(context))).id == image_id
 
 
 def test_a_named_context_is_also_sent_on_request(node, context):
@@ -107,7 +107,7 @@ def test_a_rebuild_sends_only_changed_files_and_builds_the_same_image(node, cont
     change(context)
     image_id, sent = node.run(build_on_request(node, context, dockerfile, context_key=str(context)))
     assert sent == needed
-    assert node.build(dockerfile, b"".join(tar_of(context, ""))).id == image_id
+    assert node.build(dockerfile, b"".join(tar_of(context))).id == image_id
 
 
 def test_unchanged_files_and_their_directories_get_the_clients_mtimes(node, context):

@@ -25,9 +25,7 @@ WEB = "services: {web: {image: busybox, %s}}\n"
 def read(tmp_path: Path, git_url: str):
     """A function that commits files and reads the commit over HTTP from a server that requires a login."""
 
-    def commit_and_read(
-        files, login=b"ci:token\n", submodule="", secret=b"", later=None, keeps_plain=False, accepted=None, **fields
-    ):
+    def commit_and_read(files, login=b"ci:token\n", submodule="", secret=b"", later=None, accepted=None, **fields):
         repository = Repository(tmp_path / "shop")
         repository.commit(files)
         if submodule:
@@ -36,7 +34,6 @@ def read(tmp_path: Path, git_url: str):
         spec = FollowSpec(url=git_url, branch="main", **{"paths": ["compose.yml"]} | fields)
         request = ReadCommitRequest(name="shop", spec=spec, git_credentials=login, age_identities=str(KEY).encode())
         request.checks_variables, request.variables_file = True, secret
-        request.keeps_plain_variables = keeps_plain
         if accepted is not None:
             request.accepted_variables_file = accepted
         if later:
@@ -134,13 +131,6 @@ def test_files_of_sops_are_decrypted_before_they_are_parsed(read, tmp_path: Path
     stack = read({name: encrypted(tmp_path, name, text) for name, text in plain.items()}).stack
     assert stack.services[0].task.container.env == ['A={{secret "env.A"}}', 'B={{secret "env.B"}}']
     assert [one.data.decode() for one in stack.secrets] == ["a=b\n", "no\n", "line\nñ"]
-
-
-@pytest.mark.needs("sops")
-def test_with_older_nodes_decrypted_variables_stay_plaintext_with_a_warning(read, tmp_path: Path):
-    files = {"compose.yml": WEB % "environment: [A]", ".env": encrypted(tmp_path, ".env", "A=sesame\n")}
-    stack = read(files, keeps_plain=True).stack
-    assert (stack.services[0].task.container.env, "viewers can read" in stack.warnings[0]) == (["A=sesame"], True)
 
 
 @pytest.mark.needs("sops")

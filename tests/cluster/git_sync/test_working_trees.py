@@ -4,8 +4,6 @@ import asyncio
 import os
 import shutil
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -19,7 +17,7 @@ from flota.manager.controllers.git_sync import working_trees
 from flota.manager.controllers.git_sync.repository import Repositories
 from flota.manager.controllers.git_sync.working_trees import WorkingTrees
 from flota.stacks.errors import ComposeError
-from flota.v1.following_pb2 import ReadCommitRequest, ReadCommitResponse
+from flota.v1.following_pb2 import ReadCommitRequest
 from tests.cluster.git_sync.repository import Repository
 from tests.cluster.waiting import wait_until
 
@@ -152,20 +150,6 @@ async def test_trees_are_deleted_when_they_are_unwanted_or_take_too_much_space(t
     await until_left("a2")
     await cancel(running)
     await until_left()
-
-
-def test_an_older_manager_reads_one_commit_with_two_processes(shop, git_url, tmp_path: Path):
-    def run(socket):
-        request = request_for(git_url, folder=str(tmp_path / "folder"), private_folder=str(tmp_path), socket=socket)
-        output = subprocess.check_output([sys.executable, "-m", "flota.checkout"], input=request.SerializeToString())
-        return ReadCommitResponse.FromString(output)
-
-    commit = shop.commit({"compose.yml": WEB % "build: .", "Dockerfile": "FROM scratch"})
-    first = run("")
-    shop.commit({"compose.yml": ""})
-    second = run(str(tmp_path / "no-builder"))
-    assert (first.needs_build, first.commit[:10], second.commit[:10]) == (True, commit, commit)
-    assert second.error.startswith("the build failed")
 
 
 def test_a_repository_with_sha256_ids_is_checked_out(tmp_path, request):

@@ -66,10 +66,13 @@ def daemon(tmp_path: Path) -> Iterator[Daemon]:
         yield daemon
 
 
-@pytest.fixture(params=[*slow([3]), 4], ids=["client-deploys", "leader-deploys"])
-def either_level(daemon: Daemon, request: pytest.FixtureRequest) -> None:
-    """Run a stack test at feature level 3 and at level 4."""
-    daemon.level = request.param
+@pytest.fixture(params=[*slow([True]), False], ids=["client-deploys", "leader-deploys"])
+def either_engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a stack test with a stack that counts as too large for the leader, and with an ordinary one."""
+    if request.param:
+        monkeypatch.setattr("flota.stacks.model.MAX_OBJECTS", 0)
+        # Apart from this warning, both print the same. It has its test in test_stack_leader.py.
+        monkeypatch.setattr("flota.client.stacks.actions._warn_of_size", lambda stack, reporter: None)
 
 
 @pytest.fixture

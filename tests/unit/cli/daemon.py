@@ -7,7 +7,6 @@ in a thread with its own event loop, because the CLI also runs an event loop.
 import asyncio
 import base64
 import concurrent.futures
-import copy
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -15,8 +14,8 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import structlog
-from grpc import StatusCode
 
+from flota.base.background import cancel
 from flota.base.format_versions import release
 from flota.manager.access.audit import Audit
 from flota.manager.access.sessions import Sessions
@@ -26,11 +25,22 @@ from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.leader_loops import leader_loops
 from flota.manager.logbroker.broker import LogBroker
 from flota.manager.operations import Operations
+from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.copies.loop import Copies
+from flota.manager.volumes.copies.service import VolumeCopies
+from flota.manager.volumes.moves.loop import Moves
+from flota.manager.volumes.moves.service import VolumeMoves
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.rpc.servers import local_server
 from flota.v1 import (
     audit_pb2_grpc,
+    backups_pb2_grpc,
+    checks_pb2,
+    checks_pb2_grpc,
+    containers_pb2,
+    containers_pb2_grpc,
     control_pb2_grpc,
     disks_pb2_grpc,
     local_pb2,
@@ -40,9 +50,12 @@ from flota.v1 import (
     sessions_pb2_grpc,
     upgrades_pb2_grpc,
     users_pb2_grpc,
+    volume_copies_pb2_grpc,
+    volume_transfers_pb2_grpc,
     volumes_pb2_grpc,
 )
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
+from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image, InfoResponse
 from flota.v1.types_pb2 import NodeRole, Peer, Platform, TaskState, Volume
 from flota.v1.upgrades_pb2 import NodeRelease, Package, PackagePart, Upgrade
@@ -161,8 +174,9 @@ class Agent(local_pb2_grpc.AgentServicer):
         self.options: local_pb2.ImportImageRequest.Options | None = None
         self.built: local_pb2.BuildImageRequest.Options | None = None
         self.pulled: local_pb2.PullImageRequest | None = None
-        # The registries' contents: image → digest. None simulates an older worker that cannot query registries.
+        # The registries' contents: image → digest. With None, every image was loaded on each node, and keeps its tag.
         self.registry: dict[str, str] | None = None
+        self._loaded: set[str] = set()
         self.resolved: list[local_pb2.ResolveImageRequest] = []
         # The platforms of every registry image.
         self.platforms: list[Platform] = []
@@ -171,7 +185,7 @@ class Agent(local_pb2_grpc.AgentServicer):
         self.description = local_pb2.AgentStatusResponse().description
 
     async def Status(self, request: Any, context: Any) -> local_pb2.AgentStatusResponse:
-        return local_pb2.AgentStatusResponse(description=self.description)
+        return local_pb2.AgentStatusResponse(description=self.description, asks_for_build_files=True)
 
     async def ListImages(self, request: Any, context: Any) -> local_pb2.ListImagesResponse:
         return local_pb2.ListImagesResponse(images=self.images)
@@ -190,10 +204,9 @@ class Agent(local_pb2_grpc.AgentServicer):
         return local_pb2.ImportImageResponse(image=Image(id="sha256:" + "ab" * 32))
 
     async def BuildImage(self, requests: Any, context: Any) -> AsyncIterator[local_pb2.BuildImageMessage]:
-        self.received = b""
-        async for request in requests:
-            if request.HasField("options"):
-                self.built = request.options
+        self.built, self.received = (await anext(requests)).options, b""
+        yield local_pb2.BuildImageMessage(question={"paths": ["."]})
+        while not (request := await anext(requests)).HasField("answer"):
             self.received += request.data
         yield local_pb2.BuildImageMessage(output=b"STEP 1/1: FROM busybox\n")
         yield local_pb2.BuildImageMessage(image=Image(id="sha256:" + "ab" * 32, platform=self.description.platform))
@@ -219,12 +232,14 @@ class Agent(local_pb2_grpc.AgentServicer):
         for image in self.images:
             if request.reference in image.references:
                 return local_pb2.InspectImageResponse(image=image, configuration=b'{"config": {"Cmd": ["sh"]}}')
+        if self.registry is None and request.reference in self._loaded:
+            return local_pb2.InspectImageResponse(image=Image(references=[request.reference]))
         raise NotFound(f"no such image: {request.reference} (on this node)")
 
     async def ResolveImage(self, request: Any, context: Any) -> local_pb2.ResolveImageResponse:
         if self.registry is None:
-            await context.abort(StatusCode.UNIMPLEMENTED, "an older worker")
-            raise AssertionError("abort raises")
+            self._loaded.add(ImageReference.parse(request.reference).tagged().familiar)
+            raise NotFound(f"{request.reference} was built or loaded by hand: each node has its own")
         self.resolved.append(request)
         for image in self.images:
             if request.reference in image.references and not image.digests:
@@ -259,7 +274,7 @@ class Agent(local_pb2_grpc.AgentServicer):
 
     async def RemoveVolume(self, request: Any, context: Any) -> local_pb2.RemoveVolumeResponse:
         if all(volume.name != request.name for volume in self.volumes):
-            raise NotFound(f"no such volume: {request.name}")
+            raise NotFound.of("volume", request.name, f"no such volume: {request.name}")
         return local_pb2.RemoveVolumeResponse()
 
     async def PruneVolumes(self, request: Any, context: Any) -> local_pb2.PruneVolumesResponse:
@@ -270,7 +285,7 @@ class Agent(local_pb2_grpc.AgentServicer):
         for image in self.images:
             if request.reference in image.references:
                 return local_pb2.RemoveImageResponse(untagged=[request.reference], deleted=[image.id])
-        raise NotFound(f"no such image: {request.reference}")
+        raise NotFound(f"no such image: {request.reference} (on this node)")
 
 
 class NodeVolumes(volumes_pb2_grpc.NodeVolumesServicer):
@@ -399,6 +414,24 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
         return Upgrade(state=Upgrade.STATE_INSTALLING, version=request.version)
 
 
+class Containers(containers_pb2_grpc.ContainersServicer):
+    """A worker without standalone containers."""
+
+    async def ListContainers(self, request: Any, context: Any) -> containers_pb2.ListContainersResponse:
+        return containers_pb2.ListContainersResponse()
+
+
+class NetworkChecks(checks_pb2_grpc.NetworkChecksServicer):
+    """The simulated nodes have no network, so they report no probes."""
+
+    def __init__(self, cluster: ControlPlane) -> None:
+        self._cluster = cluster
+
+    async def CheckNetworks(self, request: Any, context: Any) -> AsyncIterator[checks_pb2.NetworkReport]:
+        for node in self._cluster.store.nodes:
+            yield checks_pb2.NetworkReport(node_id=node.id)
+
+
 class Workers:
     """Simulated agents that run tasks in real time.
 
@@ -472,8 +505,6 @@ class Daemon:
         self.node_volumes = NodeVolumes(self.agent)
         self.disks = NodeDisks()  # type: ignore[abstract]  # no test asks anything else of it
         self.upgrades = Upgrades(self.cluster)
-        # The feature level that `begin` sets for the swarm; 0 means the current release's level.
-        self.level = 0
         self._work: concurrent.futures.Future[None] | None = None
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="daemon", daemon=True)
@@ -490,15 +521,15 @@ class Daemon:
         """Initialize a swarm without using the CLI."""
         self.run(self.cluster.begin())
         self.local.activate()
-        if self.level:
-            self.set_level(self.level)
 
-    def set_level(self, level: int) -> None:
-        """Set the swarm's feature level."""
-        cluster = copy.deepcopy(self.cluster.store.cluster)
-        assert cluster is not None
-        cluster.feature_level = level
-        self.run(self.cluster.put(cluster))
+    def restart_stack_controller(self) -> None:
+        """Replace the stack controller, as a new leader does."""
+
+        async def restart() -> None:
+            await cancel(self.stacks)
+            self.stacks = asyncio.create_task(StackController(self.operations).run())
+
+        self.run(restart())
 
     def until(self, condition: Callable[[], bool]) -> None:
         """Wait until the condition is true, checking it after each change of the store."""
@@ -537,6 +568,20 @@ class Daemon:
         disks_pb2_grpc.add_NodeDisksServicer_to_server(self.disks, self._server)
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(self.upgrades, self._server)
         logs_pb2_grpc.add_LogsServicer_to_server(self.logs, self._server)
+        containers_pb2_grpc.add_ContainersServicer_to_server(Containers(), self._server)
+        checks_pb2_grpc.add_NetworkChecksServicer_to_server(NetworkChecks(self.cluster), self._server)
+        self._add_volume_servicers()
+
+    def _add_volume_servicers(self) -> None:
+        """Serve the real calls for homes, moves and backups. Their loops do not run, because no node has data."""
+        store, clock, rng = self.cluster.store, self.cluster.clock, self.cluster.random
+        no_nodes: Any = None
+        moves = Moves(store, clock, no_nodes, rng)
+        copies = VolumeCopies(store, clock, Copies(store, clock, no_nodes, rng), moves.transfers)
+        self.backup_jobs = BackupJobs(store, clock, no_nodes, "", no_nodes)
+        volume_copies_pb2_grpc.add_VolumeCopiesServicer_to_server(copies, self._server)
+        volume_transfers_pb2_grpc.add_VolumeMovesServicer_to_server(VolumeMoves(self.operations, moves), self._server)
+        backups_pb2_grpc.add_BackupsServicer_to_server(BackupCalls(self.backup_jobs, self.operations), self._server)
 
     async def _start(self) -> None:
         self._server = local_server(self.path)

@@ -66,7 +66,7 @@ WAITS = {
 NODE_WAITS = {
     "node handover": ("", "flota.client.session.Session.agent"),
     "recover": ("", "flota.cli.recovery.run.recover"),
-    "run": ("-d web true", "flota.cli.streams.one_off.check_supported"),
+    "run": ("-d web true", "flota.cli.streams.one_off.find_service"),
     "volume backup create": ("data", "flota.cli.volumes.backups.create"),
     "volume export": ("-o data.tar data", "flota.cli.volumes.data.export_volume"),
     "volume import": ("data /srv/data", "flota.client.volume_data.run_import"),
@@ -74,7 +74,7 @@ NODE_WAITS = {
 }
 # The same for commands whose output is their result. They end when that is closed.
 STREAMS = {
-    "run": ("web true", "flota.cli.streams.one_off.check_supported"),
+    "run": ("web true", "flota.cli.streams.one_off.find_service"),
     "volume export": ("data", "flota.cli.volumes.data.export_volume"),
     "cp": ("web:/srv -", "flota.cli.streams.copying.download"),
     "exec": ("web true", "flota.cli.streams.exec_session.Conversation.hold"),
@@ -124,7 +124,6 @@ def waiting(request, swarm, flota, tmp_path, monkeypatch):
     swarm.run(swarm.cluster.add_node("w1"))
     node = copy.deepcopy(swarm.cluster.node("w1"))
     node.description.can_reboot, node.description.boot_id = True, "first"
-    node.description.engine.version = "0.8.0"
     swarm.run(swarm.cluster.put(node))
     monkeypatch.setenv("VERSION", "2")
     for line in earlier:

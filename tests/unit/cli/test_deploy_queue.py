@@ -81,7 +81,7 @@ def test_only_the_first_in_the_queue_is_accepted(swarm):
     assert (poll(swarm, "ben").has_turn, poll(swarm, "ben").waits_for) == (False, "ann")
     assert poll(swarm, "cy", name="blog").has_turn, "other stacks do not wait"
     poll(swarm, "cy", name="blog", action=LEAVE)
-    assert call(swarm, "GetStack", GetStackRequest(name="shop")).locked_by == "ann", "older clients wait, too"
+    assert call(swarm, "GetStack", GetStackRequest(name="shop")).locked_by == "ann", "large stacks wait, too"
     for ticket in ("ben", ""):
         with pytest.raises(OutOfSequence, match="ann is deploying stack shop"):
             apply(swarm, ticket)
@@ -147,12 +147,6 @@ def test_absent_clients_are_forgotten_in_the_end_or_when_the_queue_is_full(swarm
     swarm.until(lambda: len(stored(swarm)) == 2)
 
 
-def test_no_absent_client_is_stored_while_a_manager_would_wait_for_it(swarm, three_waiters, monkeypatch):
-    swarm.set_level(10)
-    disconnect(swarm, monkeypatch, "ann")
-    assert [waiter.ticket for waiter in stored(swarm)] == ["ben", "cy"]
-
-
 def test_a_new_leader_keeps_the_order_and_skips_clients_that_do_not_find_it(swarm, monkeypatch):
     for ticket in ("ann", "ben", "cy"):
         poll(swarm, ticket)
@@ -171,14 +165,6 @@ def test_a_newly_elected_leader_waits_for_the_commands_that_began_meanwhile(swar
         swarm.run(swarm.cluster.add_node("m2", role=NodeRole.NODE_ROLE_MANAGER))
     change_leader(swarm)
     assert poll(swarm, "ann").has_turn == has_turn
-
-
-def test_no_queue_is_stored_below_its_feature_level(swarm):
-    swarm.set_level(9)
-    swarm.run(swarm.cluster.add_node("m2", role=NodeRole.NODE_ROLE_MANAGER))
-    change_leader(swarm)
-    assert poll(swarm, "ann").has_turn
-    assert not waiting(swarm)
 
 
 def test_only_who_may_change_the_stack_gets_a_place(swarm):

@@ -1,4 +1,4 @@
-"""A client draws the same conclusions from a failed call, however its error is worded, and also from that of 0.9.0."""
+"""A client draws the same conclusions from a failed call, however its error is worded."""
 
 import asyncio
 from pathlib import Path
@@ -43,18 +43,10 @@ node demote m1 | . Make another manager first: flota node promote NODE
 BEN = Caller(Kind.CALLER_USER, user="ben", user_role=UserRole.USER_ROLE_OPERATOR, stacks=frozenset({"shop"}))
 
 
-@pytest.fixture(params=["garbled", "as in 0.9.0"])
-def reworded(request, monkeypatch):
-    """Take either the words or the fields from every failed call that this process receives."""
-    if request.param == "garbled":
-        monkeypatch.setattr(AioRpcError, "details", lambda error: "garbled")
-        return
-    trailers = AioRpcError.trailing_metadata
-
-    def released(error):
-        return Metadata(*(pair for pair in trailers(error) if pair[0] not in ("flota-reason", "flota-names")))
-
-    monkeypatch.setattr(AioRpcError, "trailing_metadata", released)
+@pytest.fixture
+def reworded(monkeypatch):
+    """Take the words from every failed call that this process receives."""
+    monkeypatch.setattr(AioRpcError, "details", lambda error: "garbled")
 
 
 def received(error):

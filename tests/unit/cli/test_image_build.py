@@ -53,9 +53,9 @@ def project(tmp_path: Path) -> Path:
 
 
 def test_the_context_is_a_tar_without_ignored_files(project: Path) -> None:
-    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "Dockerfile")))) as tar:
+    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, project / "Dockerfile")))) as tar:
         assert sorted(tar.getnames()) == [
-            ".dockerignore", "Dockerfile", "empty", "link", "secrets", "secrets/public", "src", "src/main",
+            "empty", "link", "secrets", "secrets/public", "src", "src/main",
         ]  # fmt: skip
         content = tar.extractfile("src/main")
         assert content is not None
@@ -67,9 +67,9 @@ def test_a_dockerfile_specific_ignore_file_takes_precedence(project: Path) -> No
     # The encoding of PowerShell's `>` redirection.
     (project / ".dockerignore").write_text("src\r\nsecrets\r\n", "utf-16")
     with pytest.raises(ClientError, match=r"\.dockerignore: it is not text in UTF-8"):
-        b"".join(tar_of(project, "Dockerfile"))
+        b"".join(tar_of(project, project / "Dockerfile"))
     (project / "Dockerfile.dockerignore").write_bytes(b"\xef\xbb\xbfsrc\r\nsecrets\r\n*\xff\r\n")
-    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "Dockerfile")))) as tar:
+    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, project / "Dockerfile")))) as tar:
         assert sorted(tar.getnames()) == [".dockerignore", "Dockerfile", "Dockerfile.dockerignore", "empty", "link"]
 
 
@@ -85,7 +85,7 @@ def test_a_dockerfile_specific_ignore_file_takes_precedence(project: Path) -> No
 )
 def test_only_the_requested_paths_and_their_links_are_sent(project: Path, paths: list[str], sent: list[str]) -> None:
     (project / "to").symlink_to("/../src")
-    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "", None, paths)))) as tar:
+    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, None, paths)))) as tar:
         assert sorted(tar.getnames()) == sent
 
 
@@ -111,10 +111,10 @@ def test_build_sends_the_context_arguments_and_secrets(
     assert (done.status, done.out) == (0, "STEP 1/1: FROM busybox\nsha256:" + "ab" * 32 + "\n")
     built = daemon.agent.built
     assert built is not None
-    assert (list(built.references), built.target, built.dockerfile) == (["app:1"], "t", "Dockerfile")
+    assert (list(built.references), built.target, built.dockerfile_text) == (["app:1"], "t", b"FROM busybox")
     assert dict(built.arguments) == {"A": "1=2", "HERE": "yes"}
     with tarfile.open(fileobj=io.BytesIO(daemon.agent.received)) as tar:
-        assert {".dockerignore", "empty", "src/main"} <= set(tar.getnames()), "all of it, also after an empty file"
+        assert {"empty", "src/main"} <= set(tar.getnames()), "all of it, also after an empty file"
     assert flota("image", "build", "-q", str(project)).out == "sha256:" + "ab" * 32 + "\n"
     (project / "token").write_text("t0k")
     secrets = ("--secret", f"id=token,src={project}/token", "--secret", "id=HERE", "--secret", "id=x,env=HERE")
@@ -153,7 +153,7 @@ def test_a_dockerfile_outside_the_context_uses_its_own_ignore_file(
 def test_a_lower_case_dockerfile_is_found(daemon: Daemon, flota: Flota, project: Path) -> None:
     (project / "Dockerfile").rename(project / "dockerfile")
     assert flota("image", "build", str(project)).status == 0
-    assert daemon.agent.built.dockerfile == "dockerfile"
+    assert daemon.agent.built.dockerfile_text == (project / "dockerfile").read_bytes()
 
 
 def test_the_context_preserves_modes_and_capabilities_as_docker_does(
@@ -163,7 +163,7 @@ def test_the_context_preserves_modes_and_capabilities_as_docker_does(
     os.mknod(project / "socket", stat.S_IFSOCK | 0o600)
     # Fake the file capability, because only root can set it.
     monkeypatch.setattr(os, "getxattr", lambda path, name, follow_symlinks: b"\x01\xff")
-    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "")))) as tar:
+    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project)))) as tar:
         assert tar.getmember("secrets").mode == 0o700
         assert tar.getmember("socket").isreg()
         assert tar.getmember("src/main").pax_headers["SCHILY.xattr.security.capability"] == "\x01\udcff"

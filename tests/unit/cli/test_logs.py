@@ -331,12 +331,6 @@ def test_lines_of_a_removed_service_are_prefixed_with_its_name(swarm: Daemon, ta
     )
 
 
-def test_grep_is_refused_below_feature_level_5(swarm: Daemon, tasks: list[Task], flota: Flota) -> None:
-    swarm.set_level(4)
-    assert "needs flota 0.3.0" in flota("logs", "--grep", "error", "web").err
-    assert swarm.logs.requests == []
-
-
 @pytest.mark.parametrize("flags", [["--grep", ""], ["--grep", "a\nb"], ["--purge", "--since", "1h"], ["--purge", "-f"]])
 def test_bad_searches_and_purges_are_refused(swarm: Daemon, flota: Flota, flags: list[str]) -> None:
     done = flota("logs", *flags, "web")
@@ -360,6 +354,4 @@ def test_all_log_commands_search_alike(swarm: Daemon, tasks: list[Task], flota: 
     assert (options.search, options.ignore_case) == (LogSearch(texts=["a", "b"], regex=True, before=2, after=5), True)
     for flags in ("-A 1", "--purge --grep a", "--purge --tail 0", "--purge --since 0", "--purge --access"):
         assert flota(*command.split(), *flags.split()).status == 125
-    swarm.set_level(5)
-    assert "needs flota 0.4.0" in flota(*words).err
     assert flota(*command.split(), "-i", "--grep", "a").status == 0

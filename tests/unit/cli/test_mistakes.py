@@ -8,9 +8,11 @@ import pytest
 
 from flota.cli.help import habits, sections
 from flota.cli.help.next_steps import with_next_step
+from flota.client.lines import error_line
 from flota.rpc.auth.callers import Caller
 from flota.specs.volumes.missing_source import remedy
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.error_reasons import Reason
 from flota.v1.users_pb2 import UserRole
 from tests.unit.cli.commands import ALL
 from tests.unit.cli.conftest import Flota
@@ -142,10 +144,11 @@ def test_options_refuse_a_file_that_is_too_large(swarm: Daemon, flota: Flota, mo
 
 
 def test_errors_of_exec_get_a_next_step() -> None:
+    stopped = error_line("service web has no running task: it is failed", Reason.NO_RUNNING_TASK, {"name": "web"})
     for error, step in (
         ("executable file `bash` not found in $PATH: No such file or directory", "flota debug --image"),
-        ("service web has no running task: it is failed", "flota service ps web"),
-        ("user ben may change only the stack shop: the service web is of no stack", "Ask an admin"),
+        (stopped, "flota service ps web"),
+        (error_line("user ben may change only the stack shop", Reason.OTHER_STACK, {}), "Ask an admin"),
     ):
         assert step in with_next_step(error, "exec")
 

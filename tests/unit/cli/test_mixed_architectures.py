@@ -1,5 +1,6 @@
 """Stacks with `build:` in a swarm of amd64 and arm64 nodes: per-architecture builds and placement."""
 
+import asyncio
 import copy
 
 import pytest
@@ -136,17 +137,10 @@ async def test_a_failed_build_restricts_dependent_services_to_the_other_architec
     ]
 
 
-@pytest.mark.parametrize(
-    ("service", "swarm", "reason"),
-    [
-        (inline("FROM x", "platforms: [linux/amd64]"), MIXED, "the platforms of its build do not include arm64"),
-        (BUILD, Swarm("amd64", [AMD, ARM], has_variants=False), "a build for arm64 needs flota 0.3.0"),
-    ],
-)
-async def test_an_architecture_that_is_not_built_causes_a_warning(service, swarm, reason):
-    ran, [warning] = await build(stack_of(web=service), swarm)
+async def test_an_architecture_that_is_not_built_causes_a_warning():
+    ran, [warning] = await build(stack_of(web=inline("FROM x", "platforms: [linux/amd64]")), MIXED)
     assert list(ran) == [("web", "amd64")]
-    assert warning.startswith(f"service shop_web runs only on amd64: {reason}")
+    assert warning == "service shop_web runs only on amd64: the platforms of its build do not include arm64"
 
 
 async def test_a_failed_build_is_an_error_if_it_would_remove_a_service_from_active_nodes():
@@ -159,8 +153,12 @@ async def test_a_failed_build_is_an_error_if_it_would_remove_a_service_from_acti
 
 async def test_a_service_is_not_moved_off_its_platform():
     stack = stack_of(web=f"{BUILD}, platform: linux/arm64")
+    # Only the node's own architecture was built.
+    built = await run_builds(
+        stack_of(web=BUILD), lambda one, options: asyncio.sleep(0, "web@amd64"), Swarm("amd64", [AMD])
+    )
     with pytest.raises(ClientError, match="shop_web has no image for the nodes on which it may run"):
-        await build(stack, Swarm("amd64", [AMD, ARM], has_variants=False))
+        use_images(stack, built, MIXED)
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 import copy
 import json
 
+from flota.base.format_versions import release
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -15,18 +16,19 @@ def test_node_ls_marks_self_and_the_leader(swarm: Daemon, flota: Flota) -> None:
     m2 = swarm.run(swarm.cluster.add_node("m2", MANAGER)).id
     w10 = swarm.run(swarm.cluster.add_node("w10", state=NodeState.NODE_STATE_DOWN)).id
     w9 = swarm.run(swarm.cluster.add_node("w9")).id
+    version = release()
     assert flota("node", "ls").out == (
         "ID                            HOSTNAME   STATUS    AVAILABILITY   MANAGER STATUS   ENGINE VERSION\n"
-        f"{m1} *   m1         Ready     Active         Leader           0.1.0\n"
-        f"{m2}     m2         Ready     Active         Reachable        0.1.0\n"
-        f"{w9}     w9         Ready     Active                          0.1.0\n"
-        f"{w10}     w10        Down      Active                          0.1.0\n"
+        f"{m1} *   m1         Ready     Active         Leader           {version}\n"
+        f"{m2}     m2         Ready     Active         Reachable        {version}\n"
+        f"{w9}     w9         Ready     Active                          {version}\n"
+        f"{w10}     w10        Down      Active                          {version}\n"
     )
     assert flota("node", "ls", "-q").lines == [m1, m2, w9, w10]
     assert flota("node", "ls", "--filter", "role=manager", "--format", "{{.Hostname}}").lines == ["m1", "m2"]
     assert json.loads(flota("node", "ls", "--filter", "name=m1", "--format", "json").out) == {
         "ID": m1, "Self": True, "Hostname": "m1", "Status": "Ready", "Availability": "Active",
-        "ManagerStatus": "Leader", "EngineVersion": "0.1.0", "TLSStatus": "Unknown", "Address": "10.0.0.1",
+        "ManagerStatus": "Leader", "EngineVersion": version, "TLSStatus": "Unknown", "Address": "10.0.0.1",
         "Labels": "", "FloatingAddresses": "", "Reboot": "",
     }  # fmt: skip
 

@@ -23,7 +23,7 @@ class Machines:
         def change(tx):
             node = copy.deepcopy(self.cluster.node(name))
             for field, value in fields.items():
-                setattr(node.description.engine if field == "version" else node.description, field, value)
+                setattr(node.description, field, value)
             tx.update(node)
 
         await self.cluster.store.update(change)
@@ -52,7 +52,7 @@ def machines(swarm, monkeypatch):
     for name in ("m1", "w1", "w2"):
         if name != "m1":
             swarm.run(swarm.cluster.add_node(name))
-        machines.describe(name, version="0.3.0", boot_id="first", can_reboot=True)
+        machines.describe(name, boot_id="first", can_reboot=True)
     return machines
 
 
@@ -75,13 +75,11 @@ def test_needed_reboots_eligible_nodes_and_fails_for_the_rest(machines, flota):
     machines.obey()
     assert "REBOOT" not in flota("node", "ls").out
     assert flota("node", "reboot", "--needed").lines == ["No node reports that it requires a reboot."]
-    machines.describe("w2", version="0.2.0")
     for name in ("m1", "w1"):
         machines.describe(name, reboot_required=True)
     assert flota("node", "ls").lines[0].endswith("REBOOT")
     ran = flota("node", "reboot", "--needed")
     assert (ran.status, machines.told) == (1, ["w1"])
-    assert "flota on w2 is too old to report" in ran.err
     assert "1 of 2 nodes were rebooted; m1: skipped: it is the only manager" in ran.err
     machines.describe("m1", reboot_required=False)
     ran = flota("node", "reboot", "--needed")
@@ -93,7 +91,6 @@ def test_needed_reboots_eligible_nodes_and_fails_for_the_rest(machines, flota):
     ("fields", "words", "why"),
     [
         ({}, "w1 m1", "node m1 cannot be rebooted: it is the only manager"),
-        ({"version": "0.2.0", "can_reboot": False}, "w1 w2", "it runs flota 0.2.0, which cannot reboot on request"),
         ({"can_reboot": False}, "w1 w2", "its daemon has no reboot command"),
         ({}, "w1 w9", "w9"),
         ({}, "", "either names of nodes or --needed"),
@@ -115,12 +112,6 @@ def test_queued_nodes_are_cancelled(machines, flota):
     assert flota("node", "reboot", "--detach", "w1", "w2").lines == ["w1", "w2"]
     assert flota("node", "reboot", "--cancel", "w2").lines == ["w2: cancelled"]
     assert flota("node", "ls", "--format", "{{.Reboot}}").lines == ["", "Queued", ""]
-
-
-def test_nothing_is_stored_below_feature_level_5(machines, flota):
-    machines.daemon.set_level(4)
-    for words in (("node", "reboot", "w1"), ("swarm", "update", "--reboot-window", "@weekly")):
-        assert "needs flota 0.3.0" in flota(*words).err
 
 
 def test_the_window_is_checked_set_and_removed(machines, flota):

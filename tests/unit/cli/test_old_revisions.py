@@ -64,13 +64,6 @@ def test_a_service_outside_a_stack_keeps_the_version_before_a_scaling(swarm, flo
     assert protected_versions(swarm) == [2, 3]
 
 
-def test_nothing_gives_way_while_an_earlier_release_could_lead(swarm, deploy_version):
-    for version in (1, 2, 3):
-        deploy_version(version)
-    swarm.set_level(11)
-    assert protected_versions(swarm) == [1, 2, 3]
-
-
 def test_a_removal_is_an_event_and_ends_the_copying_of_the_image(swarm, flota, deploy_version):
     for version in (1, 2, 3, 4):
         deploy_version(version)

@@ -36,4 +36,6 @@ def test_exit_code_0_is_not_success_for_a_task_that_did_not_complete(fields, sai
 def test_a_kill_by_the_node_is_explained(error, oom_killed, is_shown):
     container = {"exit_code": 137, "oom_killed": oom_killed}
     task = Task(status={"state": "TASK_STATE_FAILED", "error": error, "container": container})
+    if error == Exit(137).describe():
+        task.status.causes.append(task.status.CAUSE_OWN_EXIT)
     assert (exit_status(task), kill_reason(task)) == (137, error if is_shown else "")

@@ -24,15 +24,11 @@ from flota.manager.problems.catalogue import CODES, SWARM_RULES
 from flota.manager.problems.metrics import ProblemMetrics
 from flota.manager.raft.rejoin import report_conflicting_logs
 from flota.manager.raft.set_aside import mark_conflicting
-from flota.manager.volumes.backups.calls import BackupCalls
-from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.loop import BackupLoop
 from flota.rpc.auth.callers import current_caller
-from flota.v1.backups_pb2_grpc import add_BackupsServicer_to_server
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER
 from tests.cluster.problems.frame import IN_PROCESS, ProblemLab, all_rows
-from tests.unit.cli.daemon import Daemon
 
 
 class BackupPlanner(BackupLoop):
@@ -40,21 +36,6 @@ class BackupPlanner(BackupLoop):
 
     def _cause(self, id):
         return None
-
-
-class DaemonWithBackups(Daemon):
-    """Also serves the calls for backup targets."""
-
-    def _add_servicers(self):
-        super()._add_servicers()
-        self.backup_jobs = BackupJobs(self.cluster.store, self.cluster.clock, None, "", None)
-        add_BackupsServicer_to_server(BackupCalls(self.backup_jobs, self.operations), self._server)
-
-
-@pytest.fixture
-def daemon(tmp_path):
-    with DaemonWithBackups(tmp_path) as daemon:
-        yield daemon
 
 
 class SceneInProcess(ProblemLab):

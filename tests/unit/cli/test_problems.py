@@ -5,10 +5,9 @@ import time
 
 import pytest
 
-from flota.manager.control.problems import ProblemCalls
 from flota.rpc.auth.callers import Caller
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.control_pb2 import ListProblemsRequest, ListProblemsResponse
+from flota.v1.control_pb2 import ListProblemsRequest
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.problems_pb2 import PastProblem
 from flota.v1.types_pb2 import NodePressure
@@ -102,21 +101,6 @@ def test_a_client_of_release_0_2_gets_its_fields_and_no_advice(swarm, flota):
     flota("service", "create", "-d", "--name", "web", "busybox")
     (problem,) = swarm.run(swarm.control.ListProblems(ListProblemsRequest(), None)).problems
     assert (problem.topic, problem.subject) == ("replicas", swarm.cluster.service("web").id)
-
-
-@pytest.fixture
-def earlier_manager(monkeypatch):
-    async def list_problems(self, request, context):
-        return ListProblemsResponse(problems=[{"topic": "node", "subject": "n1", "text": "node w1 is lost"}])
-
-    monkeypatch.setattr(ProblemCalls, "ListProblems", list_problems)
-
-
-def test_the_list_of_a_manager_of_release_0_2_is_marked_as_incomplete(earlier_manager, swarm, flota):
-    shown = flota("status")
-    assert "! critical node: node w1 is lost  → flota node ls" in shown.lines
-    assert "does not report all problems" in shown.out
-    assert check(flota)[0] == 2
 
 
 def test_the_history_lists_the_problems_that_overlap_a_period(swarm, flota):

@@ -25,10 +25,7 @@ def test_migrate_adds_dockers_settings_once(swarm: Daemon, flota: Flota) -> None
         server.before = docker
         migrate = ("migrate", "--from", f"tcp://{server.address}")
         assert flota(*migrate).lines == ["+ registry mirror https://mirror.test", "+ insecure registry 10.0.0.0/8"]
-        swarm.set_level(3)
-        assert "needs flota 0.2.0" in flota(*migrate, "--apply").err
         assert settings(swarm) == ([], ["own.test:5000"])
-        swarm.set_level(4)
         for _ in range(2):
             assert flota(*migrate, "--apply").status == 0
     assert settings(swarm) == (["https://mirror.test"], ["own.test:5000", "10.0.0.0/8"])

@@ -22,7 +22,6 @@ def test_the_plan_needs_no_input_and_keeps_the_members_apart(
     for worker in ("w1", "w2"):
         swarm.run(swarm.cluster.add_node(worker))
     for node in map(copy.deepcopy, list(swarm.cluster.store.nodes)):
-        node.description.engine.version = "0.7.0"
         node.description.copies_volumes = True
         swarm.run(swarm.cluster.put(node))
     done = flota("stack", "deploy", "--build", "--plan", "-c", str(EXAMPLES / name / "compose.yml"), name)

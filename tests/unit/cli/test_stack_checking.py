@@ -1,4 +1,4 @@
-"""Below feature level 4: the client asks the managers whether they would accept a stack."""
+"""The client of a large stack asks the managers whether they would accept it."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -40,11 +40,10 @@ async def test_all_changes_are_checked_in_order_without_sending_secret_data() ->
     assert b"geheim" not in request.SerializeToString()
 
 
-async def test_refusals_are_returned_and_older_managers_skip_the_check() -> None:
+async def test_refusals_are_returned() -> None:
     why = "service s_web: port 80/tcp is already in use by service other, in ingress mode"
     assert (await answer(grpc.StatusCode.ALREADY_EXISTS, why))[0] == why
     why = "service s_web: the mode of service s_web cannot be changed: it is global"
     assert (await answer(grpc.StatusCode.UNIMPLEMENTED, why))[0] == why
-    assert (await answer(grpc.StatusCode.UNIMPLEMENTED, "Method not found!"))[0] == ""
     with pytest.raises(AioRpcError):
         await answer(grpc.StatusCode.UNAVAILABLE, "no leader")

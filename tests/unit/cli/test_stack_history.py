@@ -36,7 +36,7 @@ def secret_of(daemon: Daemon) -> tuple[str, bytes]:
     return reference.secret_name, stored.spec.data
 
 
-@pytest.mark.usefixtures("either_level")
+@pytest.mark.usefixtures("either_engine")
 def test_changed_secrets_and_configs_are_rotated_automatically(
     swarm: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,7 +73,7 @@ def test_changed_secrets_and_configs_are_rotated_automatically(
     assert not names_of(swarm, "secrets") | names_of(swarm, "configs")
 
 
-@pytest.mark.usefixtures("either_level")
+@pytest.mark.usefixtures("either_engine")
 def test_changing_labels_of_secrets_and_configs_does_not_update_services(
     swarm: Daemon, flota: Flota, shop: Path
 ) -> None:
@@ -115,7 +115,7 @@ def test_changing_labels_of_secrets_and_configs_does_not_update_services(
     assert names_of(swarm, "secrets") == {"shop_password"}
 
 
-@pytest.mark.usefixtures("either_level")
+@pytest.mark.usefixtures("either_engine")
 def test_history_lists_revisions_and_rollback_restores_them(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,7 +174,7 @@ def test_missing_revisions_and_secrets_are_reported(swarm: Daemon, flota: Flota,
     )
 
 
-@pytest.mark.usefixtures("either_level")
+@pytest.mark.usefixtures("either_engine")
 def test_only_the_newest_revisions_and_their_configs_are_kept(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = tmp_path / "compose.yml"
     for number in range(1, KEPT + 4):
@@ -213,7 +213,7 @@ def begin_deploy(daemon: Daemon) -> None:
     daemon.run(daemon.cluster.control.CreateConfig(request, None))
 
 
-@pytest.mark.usefixtures("either_level")
+@pytest.mark.usefixtures("either_engine")
 def test_the_lock_of_a_killed_deploy_expires(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -233,7 +233,6 @@ def test_the_lock_of_a_killed_deploy_expires(
 
 
 def test_a_deploy_that_loses_its_lock_makes_no_further_changes(working: Daemon, tmp_path: Path) -> None:
-    working.set_level(3)
     file = write(
         tmp_path,
         """
@@ -245,6 +244,7 @@ services:
     command = ["-H", working.host, "stack", "deploy", "-c", str(file), "shop"]
     code = (
         "import sys; from flota.client.compat import deploy_lock; from flota.cli.main import main;"
+        "from flota.stacks import model; model.MAX_OBJECTS = 0;"
         f"deploy_lock.BEAT_SECONDS = 0.05; sys.exit(main({command!r}))"
     )
 

@@ -1,16 +1,14 @@
-"""Stacks that the leader deploys: interrupted runs, old revisions, older clients, users' rights, large stacks."""
+"""Stacks that the leader deploys: interrupted runs, old revisions, users' rights, large stacks."""
 
 import asyncio
 import copy
 import json
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from flota.client.logs import LineSink
 from flota.client.session import connect
-from flota.client.stacks import inventory
 from flota.client.stacks import logs as stack_logs
 from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import lock, loop, runner
@@ -20,7 +18,6 @@ from flota.stacks import model, records
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.stack import translate
 from flota.v1.control_pb2 import RemoveConfigRequest, UpdateServiceRequest
-from flota.v1.features import LEVEL
 from flota.v1.logs_pb2 import LogOptions
 from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest, StackRun
 from flota.v1.users_pb2 import Owner, UserRole
@@ -34,8 +31,8 @@ WEB = "services: {{web: {{image: 'web:{0}', secrets: [key]}}}}\nsecrets: {{key: 
 # Without workers, db never starts.
 WAITING = "services: {db: {image: db}, web: {image: web, depends_on: [db]}}"
 
-# Replaces the `features` module to simulate a client that deploys stacks itself at any feature level.
-OLDER_CLIENT = SimpleNamespace(supports=lambda *_: False, STACK_RUNS=None)
+# With this limit set to 0, the client deploys every stack itself, and stores its revisions as configs.
+LIMIT = "flota.stacks.model.MAX_OBJECTS"
 
 
 @pytest.fixture
@@ -86,14 +83,14 @@ def set_user(daemon: Daemon, name: str, role: int | None, *stacks: str) -> None:
 def test_revisions_stored_as_configs_are_migrated(
     swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    swarm.set_level(3)
+    monkeypatch.setattr(LIMIT, 0)
     deploy(WEB.format(1))
     deploy(WEB.format(2))
     assert names(swarm, "configs") == ["shop.revision.1", "shop.revision.2"]
     form = ("stack", "history", "--format", "{{.Revision}} {{.By}} {{.Changes}}", "shop")
     before = flota(*form).lines
     monkeypatch.setattr(loop, "KEEP_SECONDS", 0.2)
-    swarm.set_level(4)
+    swarm.restart_stack_controller()
     swarm.until(lambda: not names(swarm, "configs"))
     assert flota("config", "rm", "shop.revision.1").status == 1
     assert flota(*form).lines == before
@@ -103,13 +100,13 @@ def test_revisions_stored_as_configs_are_migrated(
 
 
 @pytest.mark.slow
-def test_an_older_client_shares_the_history(
+def test_the_deploys_of_a_large_stack_share_the_history(
     swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     deploy(WEB.format(1))
     deploy(WEB.format(2))
-    with monkeypatch.context() as older:
-        older.setattr(inventory, "features", OLDER_CLIENT)
+    with monkeypatch.context() as large:
+        large.setattr(LIMIT, 0)
         assert flota("stack", "history", "-q", "shop").lines == ["2", "1"]
         deploy(WEB.format(3))
         assert names(swarm, "secrets") == ["shop_key", "shop_key.2", "shop_key.3"], "it keeps what revisions need"
@@ -122,7 +119,6 @@ def test_an_older_client_shares_the_history(
     oldest = RemoveConfigRequest(config_id=next(iter(swarm.cluster.store.stack_revisions)).id)
     with pytest.raises(PermissionDenied, match="a revision of the running stack shop needs the role admin"):
         call(swarm, "RemoveConfig", oldest, "ci")
-    monkeypatch.setattr(inventory, "features", OLDER_CLIENT)
     assert flota("stack", "rm", "-d", "shop").status == 0
     assert not names(swarm, "configs")
     assert not list(swarm.cluster.store.stack_revisions)
@@ -133,7 +129,7 @@ def test_a_waiting_run_locks_the_stack_only_while_a_client_follows_it(
 ) -> None:
     first = call(swarm, "ApplyStack", request(WAITING)).run_id
     until_run(swarm, first, lambda run: run.waiting)
-    assert names(swarm, "configs") == ["shop.deploying"], "older clients wait, too"
+    assert names(swarm, "configs") == ["shop.deploying"], "the client of a large stack waits, too"
     monkeypatch.setattr(lock, "_RECONNECT_SECONDS", 0)
     with swarm.control.followers.following(first), pytest.raises(OutOfSequence, match="root is deploying stack shop"):
         call(swarm, "ApplyStack", request(WAITING))
@@ -233,9 +229,9 @@ def test_an_accepted_deploy_needs_no_registry_for_signatures(swarm: Daemon, monk
 def test_migrated_revisions_count_towards_the_history_limit(
     swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inventory, "features", OLDER_CLIENT)
+    monkeypatch.setattr(LIMIT, 0)
     monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
-    # Simulate an older client with the operator role, which may not remove revisions.
+    # Simulate a client with the operator role, which may not remove revisions.
     monkeypatch.setattr("flota.manager.controllers.stacks.history.remove_as_config", lambda *_: None)
     for number in range(records.KEPT + 1):
         deploy(f"services: {{web: {{image: 'web:{number}'}}}}")
@@ -349,8 +345,7 @@ def test_a_removed_stack_leaves_no_records(
     deploy(WEB.format(1))
     assert flota("stack", "rm", "shop").status == 0
     monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
-    # Changing the feature level makes the controller check its records again.
-    swarm.set_level(LEVEL + 1)
+    swarm.restart_stack_controller()
     store = swarm.cluster.store
     swarm.until(lambda: not [*store.stacks, *store.stack_runs, *store.stack_batches, *store.stack_revisions])
 

@@ -86,9 +86,3 @@ def test_deploying_a_stack_that_follows_a_repository_causes_a_warning(swarm: Dae
     done = deploy("api:1", "web:1", "-d")
     assert (done.status, "stack shop follows branch main of git://git.test/shop" in done.err) == (0, True)
     assert images(swarm) == ["api:1", "web:1"]
-
-
-def test_on_failure_is_refused_below_feature_level_5(swarm: Daemon, deploy) -> None:
-    swarm.set_level(4)
-    assert deploy("api:1", "web:1", "--on-failure", "rollback").err.startswith("flota: --on-failure needs flota 0.3.0")
-    assert not list(swarm.cluster.store.services)

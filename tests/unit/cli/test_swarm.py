@@ -239,14 +239,3 @@ def test_ca_prints_the_root_certificate(swarm: Daemon, flota: Flota) -> None:
     stored = swarm.cluster.store.cluster
     assert stored is not None
     assert flota("swarm", "ca").out == stored.root_ca.certificate.decode()
-
-
-@pytest.mark.parametrize("flag", ["--trusted-proxy=10.0.0.0/8", "--acme-eab-secret=eab", "--acme-profile=shortlived"])
-def test_newer_settings_are_refused_below_feature_level_4(swarm: Daemon, flota: Flota, flag: str) -> None:
-    name = flag.partition("=")[0]
-    swarm.set_level(3)
-    done = flota("swarm", "update", flag)
-    assert done.status == 1
-    assert done.err.startswith(f"flota: {name} needs flota 0.2.0 on all managers")
-    swarm.set_level(4)
-    assert flota("swarm", "update", flag).status == 0

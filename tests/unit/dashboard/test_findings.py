@@ -11,7 +11,6 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from flota.cli.main import main
 from flota.client import nodes, services
-from flota.client.findings import findings_of
 from flota.client.session import connect
 from flota.client.stacks import actions
 from flota.client.stacks.reporting import Options
@@ -27,7 +26,7 @@ from flota.specs.findings import Severity
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.translation.stack import translate
 from flota.v1.backups_pb2 import BackupTarget
-from flota.v1.control_pb2 import UpdateNodeRequest, UpdateNodeResponse, UpdateServiceResponse
+from flota.v1.control_pb2 import UpdateNodeRequest
 from flota.v1.objects_pb2 import Service
 from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodePressure
@@ -280,12 +279,6 @@ async def test_a_deploy_shows_no_hint_a_note_once_and_a_warning_always(clients: 
     assert not await clients.deploy(file(more="user: b"))
 
 
-def test_an_earlier_leader_keeps_its_warnings_and_an_unchecked_change_says_so() -> None:
-    assert findings_of(UpdateServiceResponse(warnings=["old"])) == ["old"]
-    assert "could not check" in findings_of(UpdateNodeResponse(), "the drain")[0]
-    assert not findings_of(UpdateNodeResponse(findings={}), "the drain")
-
-
 async def test_a_preview_names_a_dropped_mount_an_outage_and_a_new_network_that_is_too_small(clients: Clients) -> None:
     await clients.deploy(file())
     text = file("", 9, "ports: ['81:80']").replace(
@@ -351,15 +344,6 @@ async def test_a_report_of_the_node_during_the_check_does_not_outdate_its_update
     request = UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=node.spec)
     request.spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
     assert (await clients.site.cluster.session.control.UpdateNode(request)).node.spec == request.spec
-
-
-@pytest.mark.parametrize("knows_additions", [False, True])
-async def test_a_key_that_older_managers_ignore_is_named_once(clients: Clients, monkeypatch, knows_additions) -> None:
-    clients.daemon.set_level(6)
-    if not knows_additions:
-        monkeypatch.setattr("flota.manager.controllers.stacks.planning.apply_additions", lambda *_: [])
-    for flags in ("--dry-run", "-d"):
-        assert (await clients.deploy(file(more="container_name: a"), flags)).count("ignores container_name") == 1
 
 
 async def test_a_dotenv_file_is_no_finding_of_lint(clients: Clients, tmp_path: Path) -> None:

@@ -21,6 +21,8 @@ __all__ = ["routed"]
 
 
 def problem(kind: str, name: str, severity: str = "CRITICAL", **fields) -> Problem:
+    """Return a problem that offers the commands in its fix."""
+    fields.setdefault("commands", {"lines": re.findall(r"flota [^;]+", fields.get("fix", ""))})
     return Problem(id=name, kind=kind, name=name, severity=f"SEVERITY_{severity}", text=f"{name} is broken", **fields)
 
 
@@ -87,7 +89,6 @@ async def test_a_command_that_is_only_in_the_text_of_a_fix_gets_no_button(routed
 
 
 async def test_remedies_are_offered_by_role_and_stack(routed: Site, report):
-    """These problems come from a leader before 0.10.0, so only their text has the commands."""
     await report(
         problem("node", "w1", fix="start it; if it is gone: flota node rm w1"),
         problem("service", "shop_web", stack="shop", fix="flota logs shop_web; or: flota service restart shop_web"),

@@ -75,7 +75,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
 
 class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     async def Heartbeat(self, request: Any, context: Any) -> dispatcher_pb2.HeartbeatResponse:
-        raise NotFound(current_caller().node_id, reason=Reason.NO_SESSION)
+        raise NotFound(current_caller().node_id, reason=Reason.NOT_A_MANAGER)
 
 
 def add_all(server: grpc.aio.Server) -> None:

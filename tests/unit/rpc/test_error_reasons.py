@@ -1,4 +1,4 @@
-"""A failed call's reason comes from its trailer, and from its text only if an earlier release sent none."""
+"""A failed call's reason comes from its trailer, and from its text only where the text is all that arrives."""
 
 import grpc
 import pytest
@@ -15,28 +15,18 @@ def reason(text, *trailers):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("This node is not a swarm manager. Worker nodes can't be used", Reason.NOT_A_MANAGER),
-        ("This node is not part of a swarm", Reason.WRONG_SWARM_STATE),
-        ("You are attempting to leave the swarm on a node that", Reason.WRONG_SWARM_STATE),
-        ("no session with a manager: Address already in use", Reason.NO_SESSION),
-        ("network name 'back' is taken by network x1", Reason.NAME_TAKEN),
-        ("the mode of service web cannot be changed: it is global_job", Reason.JOB_MODE_FIXED),
-        ("the mode of service web cannot be changed: it is global", None),
-        ("no logs are selected: name at least one service or task", Reason.NO_LOGS_SELECTED),
-        ("endpoint with name db already exists in network back", Reason.ATTACHMENT_REFUSED),
-        ("the program to run, 'x', is not in the image", Reason.PROGRAM_NOT_FOUND),
-        ("the program to run, '/etc', is not a file", Reason.PROGRAM_NOT_EXECUTABLE),
+        ("network name 'back' is taken by network x1", None),
         ("the build failed: exit status 1, and no space is left on this node", Reason.DISK_FULL),
         ("no node can build for arm64", None),
     ],
 )
-def test_the_errors_of_earlier_releases_are_recognized(text, expected):
+def test_only_a_full_disk_in_a_build_is_recognized_by_its_text(text, expected):
     assert reason(text) is expected
 
 
 def test_a_trailer_outranks_the_text():
-    assert reason("Address already in use", ("flota-reason", "name-taken")) is Reason.NAME_TAKEN
-    assert reason("Address already in use", ("flota-reason", "of-a-later-release")) is None
+    assert reason("no space is left on this node", ("flota-reason", "name-taken")) is Reason.NAME_TAKEN
+    assert reason("no space is left on this node", ("flota-reason", "of-a-later-release")) is None
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,4 @@
-"""The phrases by which releases recognize each other's task statuses never change."""
-
-import pytest
+"""The facts in a task's status."""
 
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.orchestrator.moves.enforcer import _evict
@@ -11,38 +9,16 @@ from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskStatus
 from tests.simulation.virtual_time import run
 
-RELEASED = [
-    (TaskStatus.CAUSE_OWN_EXIT, "task: non-zero exit (1)"),
-    (TaskStatus.CAUSE_OOM_AT_LIMIT, "task: non-zero exit (137): out of memory: its own limit"),
-    (TaskStatus.CAUSE_OOM_ON_NODE, "task: non-zero exit (137): out of memory: the node was full"),
-    (TaskStatus.CAUSE_LEASE_EXPIRED, "killed: its node could not renew its lease"),
-    (TaskStatus.CAUSE_LEASE_EXPIRED, "stopped: its node did not renew its lease of 20 s"),
-    (TaskStatus.CAUSE_UNMET_CONSTRAINTS, "no suitable node (scheduling constraints not satisfied on 1 node)"),
-    (TaskStatus.CAUSE_INSUFFICIENT_RESOURCES, "no suitable node (insufficient resources on 2 nodes)"),
-    (TaskStatus.CAUSE_WRONG_ADDRESS, "it listens on no port, and has bound port 80 to loopback instead of 0.0.0.0"),
-]
+
+def test_only_the_codes_say_what_has_caused_an_error():
+    error, causes = "task: non-zero exit (1)", [TaskStatus.CAUSE_LEASE_EXPIRED]
+    assert phrases.causes_of(TaskStatus(error=error, causes=causes)) == causes
+    assert not phrases.causes_of(TaskStatus(error=error))
 
 
-@pytest.mark.parametrize(("cause", "error"), RELEASED)
-def test_a_released_error_has_exactly_its_cause(cause, error):
-    assert phrases.causes_of(TaskStatus(error=error, container={"oom_killed": "memory" in error})) == [cause]
-
-
-def test_the_text_is_ignored_beside_a_code():
-    causes = [TaskStatus.CAUSE_LEASE_EXPIRED]
-    assert phrases.causes_of(TaskStatus(error="task: non-zero exit (1)", causes=causes)) == causes
-
-
-@pytest.mark.parametrize(
-    ("status", "waits"),
-    [
-        (TaskStatus(message="waiting for the first successful health check"), (True, False)),
-        (TaskStatus(message="waiting until it listens on port 80"), (True, False)),
-        (TaskStatus(error="waits for volume data, which is being moved to w2"), (False, True)),
-    ],
-)
-def test_a_released_wait_is_recognized(status, waits):
-    assert (phrases.awaits_readiness(status), phrases.awaits_volume_move(status)) == waits
+def test_a_wait_for_the_move_of_a_volume_is_recognized():
+    assert phrases.awaits_volume_move(TaskStatus(error="waits for volume data, which is being moved to w2"))
+    assert not phrases.awaits_volume_move(TaskStatus(error="no suitable node (insufficient resources on 2 nodes)"))
 
 
 def test_a_manager_that_replaces_or_clears_an_error_leaves_no_cause():

@@ -145,7 +145,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         """Hold the volume until `stack` is closed, and open its repository."""
         name, work = request.repository.volume, await stack.enter_async_context(self._workspace())
         if (volume := await self._volumes.hold_existing(work.name, name)) is None:
-            raise VolumeNotFound(f"no such volume on {self._hostname}: {name}")
+            raise VolumeNotFound.of("volume", name, f"no such volume on {self._hostname}: {name}")
         # `use` also mounts the storage of a volume with driver options.
         data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
         repository = await self._open(request.repository)

@@ -33,7 +33,7 @@ async def export(
     name = request.name
     async with workspace(volumes) as work:
         if await volumes.hold_existing(work.name, name) is None:
-            raise VolumeNotFound(f"no such volume: {name}")
+            raise VolumeNotFound.of("volume", name, f"no such volume: {name}")
         # `use` checks the storage, and mounts that of a volume with driver options.
         data = await volumes.use(work.name, Mount(source=name, volume_nocopy=True, read_only=True), work)
         if any(map(is_container, await asyncio.to_thread(volumes.users, name))):

@@ -163,7 +163,7 @@ def test_doctor_checks_the_machine_the_daemon_and_the_swarm(
     swarm.run(swarm.cluster.add_node("w1"))
     flota("service", "create", "-d", "--name", "web", "busybox")
     done = flota("doctor")
-    assert (done.status, done.err) == (0, "")
+    assert (done.status, done.err) == (0, ""), done.out
     assert "✓ versions  crun 1.8.1" in done.lines
     assert "i managers  the swarm has only one manager: if it fails, nothing can be changed" in done.lines
     assert "! services  service web has 0 of 1 replicas" in done.lines

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.cli.doctor import addresses, connectivity, network, subnets
+from flota.cli.doctor import connectivity, network, subnets
 from flota.cli.doctor.report import report as print_report
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, CheckedWay, NetworkReport
 from flota.v1.objects_pb2 import Cluster, ManagerStatus, Network, Node, Task
@@ -92,14 +92,6 @@ def test_skipped_checks_are_reported_as_not_tried(told, line, capsys) -> None:
     assert last == "No fault found, but not everything was tried."
 
 
-@pytest.mark.parametrize(("round_trip", "is_named"), [(0.0, True), (0.001, False)])
-def test_an_older_worker_with_a_changed_address_is_reported_only_if_unreachable(round_trip, is_named) -> None:
-    moved = node("b", "10.0.0.9")
-    moved.description.data_path_address = "10.0.0.2"
-    reports = [NetworkReport(node_id="a", ways=[CheckedWay(node_id="b", round_trip_seconds=round_trip)])]
-    assert any(addresses.stale_advertised_addresses([moved], reports)) == is_named
-
-
 def test_subnets_before_and_after_renumbering() -> None:
     ingress = Network(id="i")
     ingress.spec.annotations.name, ingress.spec.ingress = "ingress", True
@@ -120,9 +112,9 @@ def test_subnets_before_and_after_renumbering() -> None:
     assert [one.verdict for one in subnets.subnets(Cluster(), [ingress], nodes, [])] == ["ok"]
 
 
-def test_an_older_leader_that_runs_no_trials_is_a_warning() -> None:
+def test_a_check_without_any_trial_is_a_warning() -> None:
     [found] = connectivity.trials([NetworkReport(node_id="a"), NetworkReport(node_id="b")], NAMES, False)
-    assert (found.verdict, found.advice) == ("warning", "upgrade flota on the leader")
+    assert (found.verdict, found.advice) == ("warning", "check again")
 
 
 @pytest.mark.parametrize(("name", "used", "count"), [("bridge", (), 0), ("bridge", ("n",), 1), ("mine", (), 1)])
