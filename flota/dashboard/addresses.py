@@ -32,7 +32,7 @@ class Address(NamedTuple):
     place: str
     url: str
     # Why the route's requests do not reach the service; empty if they do.
-    trouble: str
+    problem: str
     certificate_tone: str
     certificate: str
     # The name of the secret that holds the certificate.

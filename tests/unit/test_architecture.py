@@ -224,6 +224,11 @@ def test_tests_do_not_import_benchmarks() -> None:
     assert [file for file in (ROOT / "tests").rglob("*.py") if imports.search(file.read_text())] == []
 
 
+def test_the_clients_own_modules_do_not_import_its_folder_of_stacks() -> None:
+    imported = {module for file in FOLDERS["flota.client"].glob("*.py") for module in imports_of(file)}
+    assert [module for module in imported if module.startswith("flota.client.stacks")] == []
+
+
 def test_the_client_does_not_print() -> None:
     words = re.compile(r"\bprint\(|\bimport click\b|\bsys\.std(out|err)\b")
     assert [file.name for file in FOLDERS["flota.client"].rglob("*.py") if words.search(file.read_text())] == []

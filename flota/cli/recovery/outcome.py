@@ -5,8 +5,8 @@ import time
 
 from flota.cli.output.problems import problem_line
 from flota.cli.output.screen import echo
-from flota.client.compat.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.problems import list_problems
+from flota.client.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.session import Session
 from flota.client.waiting import are_confirmed
 from flota.client.watch import Selector, View

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from flota.cli.output.screen import echo
 from flota.cli.session import Session
-from flota.client.compat.rollouts import watch_with_rollouts
+from flota.client.rollouts import watch_with_rollouts
 from flota.client.watch import Selector, View
 from flota.specs.rollout.shortfalls import shortfall_of
 from flota.specs.rollout.slots import Slot, survey

@@ -12,7 +12,7 @@ from flota.cli.interrupts import continue_in_background
 from flota.cli.output.screen import echo
 from flota.cli.progress import new_display
 from flota.cli.session import warn
-from flota.client.compat.deploy_lock import LockLost
+from flota.client.stacks.large.deploy_lock import LockLost
 from flota.client.stacks.reporting import GroupingReporter
 from flota.client.waiting import Display
 from flota.stacks.changes import not_deployed

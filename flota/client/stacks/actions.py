@@ -13,8 +13,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from flota.client import lookup, route_hosts
-from flota.client.compat import deploy as client_side
-from flota.client.compat.deploy_lock import who
 from flota.client.errors import Missing, Refused
 from flota.client.findings import findings_of
 from flota.client.image_pins import keep_mounts_pinned, pin_all
@@ -22,6 +20,8 @@ from flota.client.registry_auth import credentials_for
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, services_of
+from flota.client.stacks.large import deploy as large
+from flota.client.stacks.large.deploy_lock import who
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.queueing import Call, submit
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
@@ -47,7 +47,7 @@ async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> 
     if stack.is_too_large_for_leader:
         warnings.append("could not check the effects on data and placement: the stack is too large for the leader")
     if stack.is_too_large_for_leader:
-        return await client_side.plan(session, stack, options), warnings
+        return await large.plan(session, stack, options), warnings
     made, more = await _ask_for_plan(session, stack.name, _input(stack, options))
     return made, list(dict.fromkeys(warnings + more))
 
@@ -59,7 +59,7 @@ async def plan_rollback(session: Session, name: str, revision: api.StackRevision
         return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
     options = Options(prune=True)
     stack, warnings = await _with_digests(session, stack, options)
-    return await client_side.plan(session, stack, options, keep_objects=True), warnings
+    return await large.plan(session, stack, options, keep_objects=True), warnings
 
 
 async def deploy(
@@ -93,7 +93,7 @@ async def deploy(
         options,
         reporter,
         call,
-        lambda: client_side.deploy(session, stack.name, prepare, options, reporter),
+        lambda: large.deploy(session, stack.name, prepare, options, reporter),
     )
 
 
@@ -123,7 +123,7 @@ async def roll_back(
         options,
         reporter,
         call,
-        lambda: client_side.deploy(session, name, prepare, options, reporter, keep_objects=True),
+        lambda: large.deploy(session, name, prepare, options, reporter, keep_objects=True),
     )
 
 

@@ -63,7 +63,7 @@
   function warn(text) {
     if ([...missing.children].some((shown) => shown.textContent === text)) return;
     const note = document.createElement("p");
-    note.className = "trouble";
+    note.className = "problem-text";
     note.textContent = text;
     missing.append(note);
   }

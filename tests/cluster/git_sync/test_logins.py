@@ -94,6 +94,6 @@ def test_an_operators_build_is_isolated_from_the_node_and_other_builds(make_lab,
             page = visit(browser, link)
             page.goto("/stacks/shop")
             expect(page.locator("dl.facts")).to_contain_text(first)
-            expect(page.locator("dl.facts .trouble")).to_contain_text("exit status 1")
+            expect(page.locator("dl.facts .problem-text")).to_contain_text("exit status 1")
             expect(page.locator("dl.facts pre")).to_contain_text("no 42 ***")
             assert not page.errors

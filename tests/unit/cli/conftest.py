@@ -60,6 +60,12 @@ def on_terminal(daemon: Daemon, *argv: str, **env: str) -> tuple[int, str, str]:
     return process.returncode, shown.decode(), err
 
 
+def make_stacks_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the client deploy every stack itself, without the warning that test_stack_leader.py checks."""
+    monkeypatch.setattr("flota.stacks.model.MAX_OBJECTS", 0)
+    monkeypatch.setattr("flota.client.stacks.actions._warn_of_size", lambda stack, reporter: None)
+
+
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[Daemon]:
     with Daemon(tmp_path) as daemon:
@@ -67,12 +73,11 @@ def daemon(tmp_path: Path) -> Iterator[Daemon]:
 
 
 @pytest.fixture(params=[*slow([True]), False], ids=["client-deploys", "leader-deploys"])
-def either_engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run a stack test with a stack that counts as too large for the leader, and with an ordinary one."""
+def either_engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Run a stack test with a stack that is too large for the leader, and with an ordinary one. Returns which."""
     if request.param:
-        monkeypatch.setattr("flota.stacks.model.MAX_OBJECTS", 0)
-        # Apart from this warning, both print the same. It has its test in test_stack_leader.py.
-        monkeypatch.setattr("flota.client.stacks.actions._warn_of_size", lambda stack, reporter: None)
+        make_stacks_large(monkeypatch)
+    return bool(request.param)
 
 
 @pytest.fixture

@@ -415,10 +415,13 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
 
 
 class Containers(containers_pb2_grpc.ContainersServicer):
-    """A worker without standalone containers."""
+    """A worker without standalone containers and local networks."""
 
     async def ListContainers(self, request: Any, context: Any) -> containers_pb2.ListContainersResponse:
         return containers_pb2.ListContainersResponse()
+
+    async def ListBridges(self, request: Any, context: Any) -> containers_pb2.ListBridgesResponse:
+        return containers_pb2.ListBridgesResponse()
 
 
 class NetworkChecks(checks_pb2_grpc.NetworkChecksServicer):

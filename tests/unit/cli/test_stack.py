@@ -455,10 +455,11 @@ def test_invalid_input_is_a_one_line_error(
     assert done.err.startswith(said.replace("{file}", str(file)))
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_plan_lists_the_changes_without_applying_them(
-    working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
+    either_engine: bool, working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    unchecked = "Warning: could not check the effects on data and placement: the stack is too large for the leader\n"
+    warning = unchecked if either_engine else ""
     done = deploy(flota, shop, "--plan")
     assert done.status == 2
     assert done.lines[0] == "Stack shop: 6 to create"
@@ -466,12 +467,12 @@ def test_plan_lists_the_changes_without_applying_them(
     assert not names_of(working, "services")
     deploy(flota, shop, "-q")
     done = flota("stack", "diff", "-c", str(shop), "shop")
-    assert (done.status, done.out, done.err) == (0, "No changes: stack shop is what the files say.\n", "")
+    assert (done.status, done.out, done.err) == (0, "No changes: stack shop is what the files say.\n", warning)
     monkeypatch.setenv("VERSION", "2")
     monkeypatch.setenv("DB_PASSWORD", "other")
     shop.write_text(SHOP.replace("replicas: 2", "replicas: 5"))
     done = flota("stack", "diff", "-c", str(shop), "shop")
-    assert (done.status, done.err) == (2, "")
+    assert (done.status, done.err) == (2, warning)
     assert done.lines == [
         "Stack shop: 3 to change; 3 tasks of 2 services are replaced",
         "~ secret shop_password  (its content differs: shop_password.2 is made of it)",

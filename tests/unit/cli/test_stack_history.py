@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.client.compat import deploy_lock
+from flota.client.stacks.large import deploy_lock
 from flota.manager.controllers.stacks import lock
 from flota.stacks import records
 from flota.stacks.records import HOLDER, KEPT
@@ -243,7 +243,7 @@ services:
     )
     command = ["-H", working.host, "stack", "deploy", "-c", str(file), "shop"]
     code = (
-        "import sys; from flota.client.compat import deploy_lock; from flota.cli.main import main;"
+        "import sys; from flota.client.stacks.large import deploy_lock; from flota.cli.main import main;"
         "from flota.stacks import model; model.MAX_OBJECTS = 0;"
         f"deploy_lock.BEAT_SECONDS = 0.05; sys.exit(main({command!r}))"
     )

@@ -21,7 +21,7 @@ from flota.v1.control_pb2 import RemoveConfigRequest, UpdateServiceRequest
 from flota.v1.logs_pb2 import LogOptions
 from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest, StackRun
 from flota.v1.users_pb2 import Owner, UserRole
-from tests.unit.cli.conftest import Flota
+from tests.unit.cli.conftest import Flota, make_stacks_large
 from tests.unit.cli.daemon import Daemon
 from tests.unit.manager.control.signatures import ONE, Registry, require
 from tests.unit.stacks.helpers import project
@@ -30,9 +30,6 @@ from tests.unit.worker.images.signing import SigningKey
 WEB = "services: {{web: {{image: 'web:{0}', secrets: [key]}}}}\nsecrets: {{key: {{content: v{0}}}}}"
 # Without workers, db never starts.
 WAITING = "services: {db: {image: db}, web: {image: web, depends_on: [db]}}"
-
-# With this limit set to 0, the client deploys every stack itself, and stores its revisions as configs.
-LIMIT = "flota.stacks.model.MAX_OBJECTS"
 
 
 @pytest.fixture
@@ -83,7 +80,7 @@ def set_user(daemon: Daemon, name: str, role: int | None, *stacks: str) -> None:
 def test_revisions_stored_as_configs_are_migrated(
     swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(LIMIT, 0)
+    make_stacks_large(monkeypatch)
     deploy(WEB.format(1))
     deploy(WEB.format(2))
     assert names(swarm, "configs") == ["shop.revision.1", "shop.revision.2"]
@@ -106,7 +103,7 @@ def test_the_deploys_of_a_large_stack_share_the_history(
     deploy(WEB.format(1))
     deploy(WEB.format(2))
     with monkeypatch.context() as large:
-        large.setattr(LIMIT, 0)
+        make_stacks_large(large)
         assert flota("stack", "history", "-q", "shop").lines == ["2", "1"]
         deploy(WEB.format(3))
         assert names(swarm, "secrets") == ["shop_key", "shop_key.2", "shop_key.3"], "it keeps what revisions need"
@@ -229,7 +226,7 @@ def test_an_accepted_deploy_needs_no_registry_for_signatures(swarm: Daemon, monk
 def test_migrated_revisions_count_towards_the_history_limit(
     swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(LIMIT, 0)
+    make_stacks_large(monkeypatch)
     monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
     # Simulate a client with the operator role, which may not remove revisions.
     monkeypatch.setattr("flota.manager.controllers.stacks.history.remove_as_config", lambda *_: None)

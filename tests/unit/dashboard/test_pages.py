@@ -205,7 +205,7 @@ async def test_logs_are_text_and_can_be_searched(site: Site) -> None:
     await site.create("web")
     task = next(each for each in site.cluster.tables.tasks.values())
     context = LogContext(service_id=task.service_id, task_id=task.id, node_id=task.node_id)
-    lines = [b"\x1b[31m<b>red</b>\x1b[0m\n", b"other\n"]
+    lines = [b"\x1b[31m<b>red</b>\x1b[0m\n"]
     messages = [LogMessage(context=context, stream=LogStream.LOG_STREAM_STDOUT, data=line) for line in lines]
     site.daemon.logs.answers = [[SubscribeLogsMessage(messages=messages)]]
     async with site.client.get(site.url(f"/lines?service={task.service_id}&q=RED")) as answer:
@@ -216,6 +216,7 @@ async def test_logs_are_text_and_can_be_searched(site: Site) -> None:
     assert [line[4] for line in told["lines"]] == ["<b>red</b>"]
     asked = site.daemon.logs.requests[0]
     assert (asked.options.text, asked.options.archived, asked.selector.service_name) == ("RED", True, "web")
+    assert asked.options.ignore_case
 
 
 async def test_logs_of_a_removed_service_are_found_by_name(site: Site) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from flota.client.compat.rollouts import stored_or_evaluated
+from flota.client.rollouts import stored_or_evaluated
 from flota.specs.rollout.status import evaluate
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence, Goal

@@ -1,8 +1,7 @@
-"""Deploys a stack from the client, with one API call per object.
+"""Executes the plan of a large stack.
 
-This is used for stacks that are too large for the leader to store. The managers check all
-changes first (CheckChanges). The deploy lock and the stack's revisions are stored as configs. The deploy stops if the
-client exits.
+The managers check all changes first (CheckChanges). The deploy lock and the stack's revisions are stored as configs.
+The deploy stops if the client exits.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from flota.base.wall_time import wall_time
-from flota.client.compat.deploy_lock import deploy_lock, who
-from flota.client.compat.removed_tasks import wait_until_gone
-from flota.client.compat.rollouts import stored_or_evaluated
-from flota.client.compat.rotations import external_versions, older_values
 from flota.client.errors import ClientError, NotConverged, Refused
 from flota.client.lines import lines_of, multiline
 from flota.client.retry import retry_on_conflict
+from flota.client.rollouts import stored_or_evaluated
 from flota.client.stacks.inventory import inventory, tasks_of
+from flota.client.stacks.large.deploy_lock import deploy_lock, who
+from flota.client.stacks.large.removed_tasks import wait_until_gone
+from flota.client.stacks.large.rotations import external_versions, older_values
 from flota.client.stacks.reporting import Options, Reporter, wait_for
 from flota.client.waiting import Display
 from flota.rpc.errors import names_in, reason_of

@@ -1,5 +1,6 @@
 """The client of a large stack asks the managers whether they would accept it."""
 
+import json
 from types import SimpleNamespace
 from typing import Any
 
@@ -7,7 +8,7 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
-from flota.client.compat.deploy import first_refusal
+from flota.client.stacks.large.deploy import first_refusal
 from flota.stacks.changes import deploy_changes
 from flota.stacks.model import StackState
 from flota.stacks.plan import plan
@@ -23,7 +24,8 @@ async def answer(code: grpc.StatusCode | None, details: str = "") -> tuple[str, 
     async def check(request: Any) -> None:
         asked.append(request)
         if code is not None:
-            raise AioRpcError(code, Metadata(), Metadata(), details)
+            names = json.dumps({"changed_kind": "service", "changed_name": "s_web"})
+            raise AioRpcError(code, Metadata(), Metadata(("flota-names", names)), details)
 
     session: Any = SimpleNamespace(control=SimpleNamespace(CheckChanges=check))
     shop = stack(SHOP)

@@ -1,4 +1,4 @@
-"""A cluster-wide lock with a lease, which allows one deploy of a stack at a time. Used for client-side deploys.
+"""A cluster-wide lock with a lease, which allows one deploy of a stack at a time.
 
 The lock is a small config in the cluster. Its holder updates a label every few seconds. A waiting deploy that sees no
 update for LEASE_SECONDS assumes that the holder was killed or disconnected, and takes over the lock. Each process uses
