@@ -11,9 +11,11 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from flota.client.errors import ClientError
+from flota.client.errors import ClientError, status_of
 
 if TYPE_CHECKING:
+    from grpc.aio import AioRpcError
+
     from flota.client.session import Session
     from flota.v1.image_references import ImageReference
     from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
@@ -51,22 +53,111 @@ async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = 
 
     `stored` is the spec before an update. Its image is kept if it has the same name and `pin_all` would keep it.
     """
+    name = spec.annotations.name
     current = _Pinned("") if stored is None else _of_service(stored)
     # Drop the platforms of the previous image.
     del spec.task.placement.platforms[:]
     try:
-        found = await _pinned(session, spec.task.container.image, [spec.annotations.name])
+        found = await _look_up(session, spec.task.container.image, [name])
     except _NotPinned as failure:
         return [str(failure)]
-    is_same_name = current.image.partition("@")[0] == found.image.partition("@")[0]
     if _would_lose_variants(current, found):
-        _set(spec, current)
-        return [f"service {spec.annotations.name} {_KEEPS_VARIANTS}"]
+        return [_keep(spec, current, _KEEPS_VARIANTS)]
+    is_same_name = _without_digest(current.image) == _without_digest(found.image)
     if is_same_name and (why := await _why_kept(session, spec, current.image, found, is_ambiguous=False)):
-        _set(spec, current)
-        return [f"service {spec.annotations.name} {why} (to run that one: --image {found.image})"]
+        return [_keep(spec, current, f"{why} (to run that one: --image {found.image})")]
     _set(spec, found)
     return [found.warning] if found.warning else []
+
+
+async def pin_all(
+    session: Session,
+    specs: Iterable[ServiceSpec],
+    there: Mapping[str, Service],
+    resolve_image: str,
+    ambiguous: Collection[str],
+    inherits_logins: bool = False,
+) -> list[str]:
+    """Pin the images of a stack's services, and return warnings.
+
+    `there` has the existing services. `resolve_image` is always, changed or never. `ambiguous` has the names that
+    several builds share. With `inherits_logins`, a new service's image is resolved with the existing services' logins.
+    """
+    by_image: dict[str, list[ServiceSpec]] = {}
+    for spec in specs:
+        if resolve_image == "always" or (resolve_image == "changed" and _unchanged_image(spec, there) is None):
+            by_image.setdefault(spec.task.container.image, []).append(spec)
+    turns = asyncio.Semaphore(_AT_ONCE)
+
+    async def pin_image(image: str, users: Sequence[ServiceSpec]) -> list[str]:
+        current = _current_images(image, users, there)
+        async with turns:
+            try:
+                found = await _look_up(session, image, _login_sources(image, users, there, inherits_logins))
+            except _NotPinned as failure:
+                # The name cannot be resolved now, so each service keeps its digest.
+                for spec, kept in zip(users, current, strict=True):
+                    _set(spec, kept)
+                return [str(failure)]
+            warnings = [found.warning]
+            for spec, running in zip(users, current, strict=True):
+                warnings.append(await _replace_or_keep(session, spec, running, found, image in ambiguous))
+            return warnings
+
+    results = await asyncio.gather(*(pin_image(image, users) for image, users in by_image.items()))
+    return [warning for warnings in results for warning in warnings if warning]
+
+
+def _unchanged_image(spec: ServiceSpec, there: Mapping[str, Service]) -> _Pinned | None:
+    """Return the image that the service runs, if the Compose file still names the same one."""
+    from flota.stacks.translation.names import IMAGE
+
+    stored = there.get(spec.annotations.name)
+    if stored is None or stored.spec.annotations.labels.get(IMAGE) != spec.task.container.image:
+        return None
+    return _of_service(stored.spec)
+
+
+def _current_images(image: str, users: Sequence[ServiceSpec], there: Mapping[str, Service]) -> list[_Pinned]:
+    """Return what each user of a name runs now. A service that starts using the name shares the others' digest."""
+    unchanged = [_unchanged_image(spec, there) for spec in users]
+    shared = next(filter(None, unchanged), _Pinned(image))
+    return [own or shared for own in unchanged]
+
+
+def _login_sources(
+    image: str, users: Sequence[ServiceSpec], there: Mapping[str, Service], inherits_logins: bool
+) -> list[str]:
+    """Return the names of the services whose stored logins may resolve the image."""
+    from flota.specs.rules.images import same_registry
+
+    names = [spec.annotations.name for spec in users]
+    sources = [name for name in names if name in there]
+    if inherits_logins and not sources:
+        sources = [name for name in there if same_registry(image, there[name].spec.task.container.image)]
+    return sources or names[:1]
+
+
+async def _replace_or_keep(
+    session: Session, spec: ServiceSpec, current: _Pinned, found: _Pinned, is_ambiguous: bool
+) -> str:
+    """Give a stack's service the image that was found. If that is unsuitable, keep `current` and return a warning."""
+    if _would_lose_variants(current, found):
+        return _keep(spec, current, _KEEPS_VARIANTS)
+    if why := await _why_kept(session, spec, current.image, found, is_ambiguous):
+        return _keep(spec, current, f"{why} (to run that one: image: {found.image})")
+    _set(spec, found)
+    return ""
+
+
+def _keep(spec: ServiceSpec, current: _Pinned, why: str) -> str:
+    """Leave the service its current image, and return the warning."""
+    _set(spec, current)
+    return f"service {spec.annotations.name} {why}"
+
+
+def _without_digest(image: str) -> str:
+    return image.partition("@")[0]
 
 
 def _set(spec: ServiceSpec, found: _Pinned) -> None:
@@ -89,76 +180,15 @@ def _would_lose_variants(current: _Pinned, found: _Pinned) -> bool:
     from flota.specs.image_ownership import image_key
 
     is_of_nodes = bool(found.named_at) or "@" not in found.image
-    is_same_name = image_key(current.image.partition("@")[0]) == image_key(found.image.partition("@")[0])
+    is_same_name = image_key(_without_digest(current.image)) == image_key(_without_digest(found.image))
     return is_of_nodes and is_same_name and any(variant.image == current.image for variant in current.variants)
 
 
-async def pin_all(
-    session: Session,
-    specs: Iterable[ServiceSpec],
-    there: Mapping[str, Service],
-    resolve_image: str,
-    ambiguous: Collection[str],
-    inherits_logins: bool = False,
-) -> list[str]:
-    """Pin the images of a stack's services, and return warnings.
-
-    `there` has the existing services. `resolve_image` is always, changed or never. With `inherits_logins`, the image
-    of a new service is resolved with the logins of the existing ones.
-
-    If the Compose file still names the same image, a service keeps its digest in two cases: the name cannot be resolved
-    now, or it resolves to an unsuitable node-local image. An image is unsuitable if it is older, belongs to another
-    stack, or is one of several builds with an `ambiguous` name. Services that start using the name also get the kept
-    digest.
-    """
-    from flota.specs.rules.images import same_registry
-    from flota.stacks.translation.names import IMAGE
-
-    wanted: dict[str, list[ServiceSpec]] = {}
-    # By service name.
-    running: dict[str, _Pinned] = {}
-    for spec in specs:
-        stored = there.get(spec.annotations.name)
-        image = spec.task.container.image
-        same = stored is not None and stored.spec.annotations.labels.get(IMAGE) == image
-        if resolve_image == "always" or (resolve_image == "changed" and not same):
-            wanted.setdefault(image, []).append(spec)
-            if same and stored is not None:
-                running[spec.annotations.name] = _of_service(stored.spec)
-    turns = asyncio.Semaphore(_AT_ONCE)
-
-    async def one(image: str) -> list[str]:
-        known = (running[spec.annotations.name] for spec in wanted[image] if spec.annotations.name in running)
-        fallback = next(known, _Pinned(image))
-        async with turns:
-            try:
-                names = [spec.annotations.name for spec in wanted[image]]
-                lenders = [name for name in names if name in there]
-                if inherits_logins and not lenders:
-                    lenders = [name for name in there if same_registry(image, there[name].spec.task.container.image)]
-                found = await _pinned(session, image, lenders or names[:1])
-            except _NotPinned as failure:
-                for spec in wanted[image]:
-                    _set(spec, running.get(spec.annotations.name, fallback))
-                return [str(failure)]
-            warnings = [found.warning]
-            for spec in wanted[image]:
-                current = running.get(spec.annotations.name, fallback)
-                if _would_lose_variants(current, found):
-                    _set(spec, current)
-                    warnings.append(f"service {spec.annotations.name} {_KEEPS_VARIANTS}")
-                elif why := await _why_kept(session, spec, current.image, found, image in ambiguous):
-                    _set(spec, current)
-                    warnings.append(f"service {spec.annotations.name} {why} (to run that one: image: {found.image})")
-                else:
-                    _set(spec, found)
-            return warnings
-
-    return [warning for warnings in await asyncio.gather(*map(one, wanted)) for warning in warnings if warning]
-
-
 async def _why_kept(session: Session, spec: ServiceSpec, image: str, found: _Pinned, is_ambiguous: bool) -> str:
-    """Return why `found` must not replace `image` (NAME@ID), or "" if it may. Only node-local images are compared."""
+    """Return why `found` must not replace `image` (NAME@ID), or "" if it may. Only node-local images are compared.
+
+    An image is unsuitable if it belongs to another stack, is one of several builds with the same name, or is older.
+    """
     import grpc
 
     from flota.specs.ownership import STACK
@@ -180,7 +210,7 @@ async def _why_kept(session: Session, spec: ServiceSpec, image: str, found: _Pin
     return f"keeps its image, which is newer than the node's {name}" if is_newer else ""
 
 
-async def _pinned(session: Session, image: str, services: Sequence[str]) -> _Pinned:
+async def _look_up(session: Session, image: str, services: Sequence[str]) -> _Pinned:
     """Resolve an image to NAME:TAG@DIGEST, with the user's login or that of one of `services`. Raises _NotPinned."""
     import grpc
 
@@ -285,11 +315,8 @@ async def _was_loaded(session: Session, name: ImageReference) -> bool:
     return not any(digest.startswith(f"{name.familiar_name}@") for digest in image.digests)
 
 
-def _reason(error: object) -> str:
-    import grpc
-
-    assert isinstance(error, grpc.aio.AioRpcError)
-    if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+def _reason(error: AioRpcError) -> str:
+    if status_of(error) == "DEADLINE_EXCEEDED":
         return f"its registry did not answer within {_LIMIT:g} s"
     return error.details() or error.code().name
 
@@ -307,17 +334,38 @@ def keep_mounts_pinned(specs: Sequence[ServiceSpec], there: Mapping[str, Service
     images = {image_key(spec.annotations.labels.get(IMAGE, "")): spec.task.container.image for spec in specs}
     for spec in specs:
         stored = there.get(spec.annotations.name)
-        former = images_on(stored.spec.task, None)[1:] if stored is not None else ()
-        pinned = {image_key(one.partition("@")[0]): one for one in former if "@" in one}
-        current = {key: images[key] if "@" in images[key] else pinned[key] for key in pinned.keys() & images.keys()}
-        if stored is not None and any(image_key(one) in current for one in images_on(spec.task, None)[1:]):
-            platforms = spec.task.placement.platforms
-            if common := [one for one in stored.spec.task.placement.platforms if one in platforms]:
-                del platforms[:]
-                platforms.extend(common)
+        if stored is None:
+            continue
+        pins = _mount_pins(stored.spec, images)
+        if any(image_key(one) in pins for one in images_on(spec.task, None)[1:]):
+            _gain_no_platforms(spec, stored.spec)
         for mount in spec.task.container.mounts:
             if mount.type == mount.TYPE_IMAGE:
-                mount.source = current.get(image_key(mount.source), mount.source)
+                mount.source = pins.get(image_key(mount.source), mount.source)
         for step in spec.task.container.pre_start:
             if step.image:
-                step.image = current.get(image_key(step.image), step.image)
+                step.image = pins.get(image_key(step.image), step.image)
+
+
+def _mount_pins(stored: ServiceSpec, images: Mapping[str, str]) -> dict[str, str]:
+    """Return the present pin of each image that `stored` has pinned in a mount or step, and that is among `images`.
+
+    Both mappings are keyed by `image_key`.
+    """
+    from flota.specs.image_ownership import image_key
+    from flota.specs.services.task_images import images_on
+
+    pins = {}
+    for former in images_on(stored.task, None)[1:]:
+        key = image_key(_without_digest(former))
+        if "@" in former and key in images:
+            pins[key] = images[key] if "@" in images[key] else former
+    return pins
+
+
+def _gain_no_platforms(spec: ServiceSpec, stored: ServiceSpec) -> None:
+    """Restrict the spec to the platforms that it had before, unless none would remain."""
+    platforms = spec.task.placement.platforms
+    if common := [one for one in stored.task.placement.platforms if one in platforms]:
+        del platforms[:]
+        platforms.extend(common)
