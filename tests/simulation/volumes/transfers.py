@@ -7,6 +7,7 @@ import asyncio
 from contextlib import asynccontextmanager, closing, contextmanager
 
 from flota.rpc.errors import Unavailable
+from flota.v1.error_reasons import Reason
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, TransferPeer
 from flota.worker.volumes.copies.snapshots import NoState
 from flota.worker.volumes.transfer import frames, helper, incoming, journal, references, sessions
@@ -66,7 +67,7 @@ class Sender:
         changes.append(Change(frames.END, "", serial, self._differ.index.digest.to_bytes(16)))
         await asyncio.sleep(rng.choice([0.05, 0.2, 1.0, 2.5]))
         if receiver.ended.is_set() or receiver.machine.is_read_only:
-            raise Unavailable("the other node closed the connection")
+            raise Unavailable("the other node closed the connection", reason=Reason.PEER_CLOSED)
         arrived = changes if self._is_connected() else changes[: rng.randrange(len(changes) + 1)]
         try:
             with _as_in_a_helper():

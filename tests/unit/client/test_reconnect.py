@@ -64,8 +64,8 @@ async def test_an_idle_log_stream_is_retried_for_30_seconds_after_a_disconnect(
 
 async def test_a_stream_outlasts_a_demotion_only_if_there_are_other_managers(monkeypatch):
     monkeypatch.setattr(Session, "doubt_manager", lambda _: None)
-    metadata = grpc.aio.Metadata()
-    errors = [grpc.aio.AioRpcError(grpc.StatusCode.FAILED_PRECONDITION, metadata, metadata, NOT_MANAGER)] * 2
+    trailers = grpc.aio.Metadata(("flota-reason", "not-a-manager"))
+    errors = [grpc.aio.AioRpcError(grpc.StatusCode.FAILED_PRECONDITION, grpc.aio.Metadata(), trailers, NOT_MANAGER)] * 2
 
     async def read(_):
         if errors:

@@ -161,6 +161,8 @@ def test_doctor_checks_the_machine_the_daemon_and_the_swarm(
     swarm.local.info.state_directory = str(tmp_path)
     swarm.local.info.managers.clear()
     swarm.run(swarm.cluster.add_node("w1"))
+    # The test's nodes have addresses in the subnet of ingress, which would be a failure.
+    monkeypatch.setattr("flota.cli.doctor.subnets.subnets", lambda *_: [])
     flota("service", "create", "-d", "--name", "web", "busybox")
     done = flota("doctor")
     assert (done.status, done.err) == (0, ""), done.out

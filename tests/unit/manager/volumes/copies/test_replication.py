@@ -181,13 +181,14 @@ async def test_a_failing_holder_is_retried_with_backoff_and_then_replaced():
 @cases(
     further=(("b0 b2 b4 b6 b8", [50]), True, range(1, 9), "timed out"),
     no_further=(("b0 b2 b5 c", []), True, [1] * 8, "timed out"),
-    refused=(("b0 b2 b5 c", []), True, range(1, 9), "the receiver says: Input/output error"),
+    refused=(("b0 b2 b5 c", []), True, range(1, 9), "garbled", Reason.RECEIVER_FAILED),
     lan=(("b0 b2 b5 c", []), False, range(1, 9), "timed out"),
 )
 @on_virtual_time
 async def test_cycles_that_get_further_on_a_slow_line_keep_their_holder_and_show_their_progress(expected, given):
     leader = Leader()
     leader.outcome.faults["b"] = given[2]
+    leader.outcome.fault_reasons["b"] = "".join(given[3:])
     leader.progress = ({"seen_bytes": seen, "sent_bytes": 10, "is_slow_line": given[0]} for seen in given[1])
     async with running(leader.copies):
         await asyncio.sleep(9.5)
@@ -218,8 +219,7 @@ KEPT = "it keeps data.diverged-1 (2KiB), logs.replaced-20260101-000000-abcd: sav
 
 @cases(
     refused=(f"{KEPT}`flota volume rm --node b data.diverged-1`", {}, {"bytes": 1}, KEEPING),
-    filled_up=(KEPT, {"faults": {"b": "too little room for the arriving data"}}, {}, KEEPING),
-    in_other_words=(KEPT, {"faults": {"b": "garbled"}, "fault_reasons": {"b": "receiver-full"}}, {}, KEEPING),
+    filled_up=(KEPT, {"faults": {"b": "garbled"}, "fault_reasons": {"b": "receiver-full"}}, {}, KEEPING),
     other_fault=("", {"faults": {"b": "disk error"}}, {}, KEEPING),
     on_other_node=("", {}, {"bytes": 1}, node("a", "data", "x.diverged-1")),
 )

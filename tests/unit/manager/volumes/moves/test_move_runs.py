@@ -308,8 +308,7 @@ async def test_the_task_runs_until_more_passes_would_not_help(expected, given):
     lan=(("a", 1), False, [1, 2], "timed out"),
     slow_line=(("b", 15), True, range(1, 15), "timed out"),
     no_further=(("a", 11), True, [1] * 99, "timed out"),
-    refused=(("a", 1), True, [1, 2], "the receiver says: Input/output error"),
-    refused_in_other_words=(("a", 1), True, [1, 2], "garbled", Reason.RECEIVER_FAILED),
+    refused=(("a", 1), True, [1, 2], "garbled", Reason.RECEIVER_FAILED),
 )
 @on_virtual_time
 async def test_a_move_on_a_slow_line_resumes_while_its_attempts_get_further(expected, given):
@@ -532,7 +531,6 @@ async def test_no_move_begins_whose_cause_has_passed_during_its_planning(expecte
     ("failure", "reason", "suffix"),
     [
         ("", "", ""),
-        ("it closed the connection", "", ""),
         ("garbled", Reason.PEER_CLOSED, ""),
         ("full", "", "; at the target: full"),
     ],
