@@ -80,7 +80,7 @@ def exports(front: ReverseProxy) -> Iterator[None]:
 pytestmark = pytest.mark.usefixtures("exports")
 
 
-def looks_whole(front: ReverseProxy, method: str, url: str) -> bool:
+def ends_normally(front: ReverseProxy, method: str, url: str) -> bool:
     with http2.connected(front) as client:
         client.begin(method, url, accept_encoding="gzip")
         status = client.status()
@@ -92,7 +92,7 @@ def looks_whole(front: ReverseProxy, method: str, url: str) -> bool:
 def test_a_cut_off_response_resets_its_stream(front: ReverseProxy) -> None:
     urls = [f"{host}/{name}/close" for host in ("a.test", "gzip.test") for name in CUT_OFF]
     urls += [f"a.test/{name}/reset" for name in CUT_OFF] + ["brief.test/after-chunk/silence"]
-    assert [one for one in product(("GET", "POST"), urls) if looks_whole(front, *one)] == []
+    assert [one for one in product(("GET", "POST"), urls) if ends_normally(front, *one)] == []
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
@@ -114,7 +114,7 @@ def test_a_whole_response_ends_normally_even_after_a_cut_off_one(front: ReverseP
             assert (client.status(), client.body()) == (200, (rows * ROW, True)), (method, name)
         client.begin("HEAD", "a.test/after-headers/close")
         assert client.body() == (b"", True)
-    assert all(looks_whole(front, "GET", f"gzip.test/{name}/close") for name in WHOLE)
+    assert all(ends_normally(front, "GET", f"gzip.test/{name}/close") for name in WHOLE)
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
@@ -124,7 +124,7 @@ def test_a_cut_off_response_lacks_its_last_chunk_in_http_1(front: ReverseProxy, 
 
 
 def test_the_log_has_the_status_of_a_cut_off_response(front: ReverseProxy) -> None:
-    assert not looks_whole(front, "GET", "a.test/after-chunk/close")
+    assert not ends_normally(front, "GET", "a.test/after-chunk/close")
     log = front.proxy.directory / "access"
     wait_until(lambda: log.exists() and "/after-chunk" in log.read_text(), "the log has the request")
     assert log.read_text().split()[5] == "200"
