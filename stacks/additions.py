@@ -9,22 +9,20 @@ from collections.abc import Mapping
 
 from flota.specs.findings import Finding, Severity
 from flota.stacks.model import Stack
-from flota.v1 import features
 from flota.v1.network_options import HOST
-from flota.v1.objects_pb2 import Cluster, Service
+from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackSpec
 
 
-def apply_additions(stack: Stack, existing: Mapping[str, Service], cluster: Cluster | None) -> list[Finding]:
+def apply_additions(stack: Stack, existing: Mapping[str, Service]) -> list[Finding]:
     """Move the stack's additions into its specs. Return a finding for each service that does not get them."""
-    is_supported = features.supports(cluster, features.STACK_ADDITIONS)
     findings, specs = [], []
     for spec in stack.services:
         name = spec.annotations.name
         if name not in stack.additions:
             specs.append(spec)
-        elif is_supported and (name not in existing or existing[name].takes_additions):
+        elif name not in existing or existing[name].takes_additions:
             additions = stack.additions[name]
             on_host = additions.host_network
             if on_host and (conflict := additions.host_network_conflict):
@@ -37,7 +35,7 @@ def apply_additions(stack: Stack, existing: Mapping[str, Service], cluster: Clus
         else:
             specs.append(spec)
             text = f"a service from before release 0.5.0 ignores {', '.join(stack.additions[name].keys)}"
-            remedy = f"to apply that once all managers are upgraded, run `flota service rm {name}` and deploy again"
+            remedy = f"to apply that, run `flota service rm {name}` and deploy again"
             findings.append(Finding(text, Severity.NOTE, remedy=remedy, service=name))
     stack.services = specs
     stack.additions = {}

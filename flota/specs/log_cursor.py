@@ -37,30 +37,23 @@ class LogCursor:
         # the time of the request or of the earliest line received, whichever is earlier.
         self._since = began
         self._is_past_tail = False
-        # (node, task) → the position of the task's last line: currently, and when the stream was opened.
+        # (node, task) → the position of the task's last line.
         self._positions = {(one.node_id, one.task_id): position_of(one) for one in positions}
-        self._opened_at: dict[tuple[str, str], Position] = {}
         self._forgotten_until = 0
         # Without follow, each stream asks for the tail again. Workers apply it to the tasks that have no position.
         self._is_fixed_tail = options.HasField("tail") and not options.follow
         self._tail_lines = Counter[tuple[str, str]]()
 
     def new_lines(self, answer: SubscribeLogsMessage) -> list[LogMessage]:
-        """Record the positions in a message from the leader, and return its lines without duplicates."""
+        """Record the positions in a message from the leader, and return the lines to show."""
         for start in answer.starts:
             self.start_at(start)
         return [message for message in answer.messages if self.advance(message)]
 
     def advance(self, message: LogMessage) -> bool:
-        """Record a line.
-
-        Return False for a duplicate, which workers before 0.3.0 send because they ignore positions, and for a line
-        beyond the requested tail.
-        """
+        """Record a line. Return False if it lies beyond the requested tail."""
         context, position = message.context, position_of(message)
         key = (context.node_id, context.task_id)
-        if position <= self._opened_at.get(key, (-1, 0)) and not context.resumed:
-            return False
         if self._is_fixed_tail and not (self._requested.search.before or self._requested.search.after):
             # A resumed log continues to its current end, which may lie beyond the tail.
             if context.resumed and self._tail_lines[key] >= self._requested.tail:
@@ -85,7 +78,6 @@ class LogCursor:
     def options(self) -> LogOptions:
         """The options of the next stream."""
         options = copy.deepcopy(self._requested)
-        self._opened_at = dict(self._positions)
         options.resumable = options.follow
         if self._is_past_tail and not self._is_fixed_tail:
             since = self._since if options.HasField("tail") else 0

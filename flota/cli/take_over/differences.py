@@ -74,7 +74,7 @@ def _differences(old: Json, new: Json, fields: Mapping[str, Field]) -> Iterator[
 
 def _replaced(facts: Facts) -> Iterator[tuple[ServiceSpec, Container]]:
     stack = copy.copy(facts.stack)
-    apply_additions(stack, {}, facts.cluster)
+    apply_additions(stack, {})
     for spec in stack.services:
         for container in containers_of(spec, facts):
             if container.inspected:

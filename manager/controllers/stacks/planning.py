@@ -127,7 +127,7 @@ async def make_plan(
         warnings += withhold_host_network(stack, state.services)
     warnings += await withhold_names(store, op.caller_in(tx), stack, state.services)
     # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
-    warnings += await asyncio.to_thread(apply_additions, stack, state.services, store.cluster)
+    warnings += await asyncio.to_thread(apply_additions, stack, state.services)
     await asyncio.to_thread(_check, stack)
     if not rollback:
         await asyncio.to_thread(network_modes.check, stack, state, revisions(store, name))

@@ -977,12 +977,13 @@ class ReadCommitRequest(_message.Message):
     commit: _builtins.str
     """The commit to read. Empty = the branch's newest."""
     keeps_plain_variables: _builtins.bool
-    """Values of encrypted files stay in the services' variables, because a node is too old to take them from secrets."""
+    """Unused."""
     pulls: _builtins.bool
     """Repeat the builds with `pull: true` even if they are in `built`: a base image may have changed."""
     env_file_values: Global___EnvFileValues.ValueType
     """Unspecified = ALL."""
     has_variants: _builtins.bool
+    """Set with `nodes`. Only a reader of 0.10.0 needs it, which runs between a downgrade and the manager's restart."""
     accepted_variables_file: _builtins.bytes
     """Set if an operator has supplied `variables_file`: the content that the owner has accepted."""
     @_builtins.property
@@ -1003,9 +1004,7 @@ class ReadCommitRequest(_message.Message):
 
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Node]:
-        """Set only if the nodes differ in architecture: all nodes, the placements of the stack's services by name, and
-        whether all managers support ContainerSpec.image_variants.
-        """
+        """Set only if the nodes differ in architecture: all nodes, and the placements of the stack's services by name."""
 
     @_builtins.property
     def placements(self) -> _containers.MessageMap[_builtins.str, _types_pb2.Placement]: ...

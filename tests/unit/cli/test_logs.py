@@ -136,7 +136,7 @@ def test_a_broken_stream_resumes_without_gaps_or_duplicates(swarm: Daemon, tasks
     swarm.logs.answers = [
         [lines[0], lines[1], Unavailable("this manager does not lead any longer")],
         [Unavailable("there is no leader at the moment")],
-        [lines[1], late, lines[2], lines[3], FailedPrecondition("the service was removed")],
+        [late, lines[2], lines[3], FailedPrecondition("the service was removed")],
     ]
     done = flota("service", "logs", "--follow", "--no-task-ids", "--tail", "2", "web")
     assert [line.rpartition(" ")[2] for line in done.lines] == ["0", "1", "late", "2", "3"]

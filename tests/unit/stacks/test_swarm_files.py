@@ -15,8 +15,7 @@ from flota.stacks.errors import ComposeError
 from flota.stacks.translation.relative_mounts import translate_with_files
 from flota.stacks.translation.to_compose import service_tree
 from flota.templates import Template
-from flota.v1.features import LEVEL
-from flota.v1.objects_pb2 import Cluster, Service
+from flota.v1.objects_pb2 import Service
 from flota.v1.volume_labels import SUBFOLDERS
 from tests.unit.stacks.helpers import project, stack, write
 
@@ -26,7 +25,7 @@ def web(keys):
 
 
 def applied(translated):
-    assert not apply_additions(translated, {}, Cluster(feature_level=LEVEL))
+    assert not apply_additions(translated, {})
     return translated.services[0]
 
 
@@ -101,7 +100,7 @@ def test_a_contradicted_host_mode_applies_only_to_a_service_that_already_has_it(
     on_host = Service(takes_additions=True, spec={"task": {"networks": [{"target": "host"}]}})
     for existing in ({}, {"s_web": on_host}):
         translated = stack(text)
-        assert conflict in "".join(apply_additions(translated, existing, Cluster(feature_level=LEVEL)))
+        assert conflict in "".join(apply_additions(translated, existing))
         (spec,) = (spec for spec in translated.services if spec.annotations.name == "s_web")
         assert (spec.task.networks[0].target == "host") == bool(existing or not conflict)
 

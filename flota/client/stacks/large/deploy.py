@@ -90,8 +90,7 @@ async def _plan(
     existing = await inventory(session, stack.name)
     if stack.additions:
         stack = copy.copy(stack)
-        cluster = (await session.control.GetCluster(api.GetClusterRequest())).cluster
-        for finding in apply_additions(stack, existing.services, cluster):
+        for finding in apply_additions(stack, existing.services):
             session.warn(finding)
     tasks = await tasks_of(session, [service.id for service in existing.services.values()])
     wanted = Counter(task.service_id for task in tasks if is_wanted(task))

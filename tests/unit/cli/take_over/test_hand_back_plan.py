@@ -334,7 +334,7 @@ def test_another_version_under_the_same_tag_is_a_warning():
 def changes_after(service, text=FILE):
     """Return the warnings for a recorded container under the guard, while flota runs its service as in `text`."""
     given = project(service, text)
-    apply_additions(given.stack, {}, given.cluster)
+    apply_additions(given.stack, {})
     [spec] = (spec for spec in given.stack.services if spec.annotations.name == f"s_{service}")
     [old] = given.containers
     inspected = copy.deepcopy(old.inspected)

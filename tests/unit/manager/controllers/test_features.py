@@ -65,11 +65,9 @@ async def test_a_node_with_a_lower_feature_level_cannot_join_as_a_manager() -> N
             await service.Join(request, context)
 
 
-@pytest.mark.parametrize(
-    ("version", "level"), [("0.1.0", 3), ("0.2.0", 4), ("0.2.0+1", 4), ("0.3.0", 5), ("0.11.0", LEVEL)]
-)
+@pytest.mark.parametrize(("version", "level"), [("0.1.0", 3), ("0.10.0", 12), ("0.10.0+1", 12), ("0.11.0", LEVEL)])
 def test_a_node_supports_the_features_of_its_release(version, level):
     node = Node()
     node.description.engine.version = version
-    for feature in (features.AUDIT_LOG, features.LOAD_REPORTS, features.PROBLEM_LIST):
-        assert features.supports(node, feature) == (feature.level <= level)
+    assert features.supports(node, features.Feature(level, "a motto"))
+    assert not features.supports(node, features.Feature(level + 1, "a motto"))
