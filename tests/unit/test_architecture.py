@@ -338,7 +338,6 @@ PLACEMENT_QUESTIONS = {
     "which nodes may keep a service's data": "placement/homes placement/common_homes "
     "placement/bind_homes placement/bind_placement placement/external_volumes preflight/forecast control/one_offs",
     "whose firewalls a host-mode port may bypass": "findings/settings",
-    "what managers of earlier releases do not report": "provisioning/uninstall_impact",
 }
 
 

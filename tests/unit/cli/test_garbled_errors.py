@@ -5,6 +5,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata
 from ruamel.yaml import YAML
 
@@ -16,10 +17,11 @@ from flota.docker_api.endpoints.build import _next
 from flota.docker_api.migration import Step
 from flota.manager.access.permissions import needs_role, not_own
 from flota.rpc.auth.callers import Caller
-from flota.rpc.errors import FailedPrecondition, NotFound, error_from
+from flota.rpc.errors import FailedPrecondition, NotFound, ResourceExhausted, error_from
 from flota.rpc.trailers import forwarded_trailers, trailers_of
 from flota.specs.dockerfile.parser import DockerfileError, parse
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.error_reasons import Reason
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.users_pb2 import UserRole
 from flota.worker.building.builder import _failure
@@ -127,3 +129,27 @@ def test_only_a_failed_command_of_a_build_gets_dockers_words(cause):
         asyncio.run(read())
     has_words = str(caught.value).endswith("\nThe command '/bin/sh -c exit 7' returned a non-zero code: 7")
     assert has_words == isinstance(cause, ExitStatus)
+
+
+def test_a_full_disk_keeps_its_reason_in_the_error_of_a_build():
+    [run] = parse("FROM busybox\nRUN true\n").stages[0].instructions
+    for reason in (Reason.DISK_FULL, None):
+        with pytest.raises(ResourceExhausted, match="line 2") as failed, _failing(run):
+            raise ResourceExhausted("garbled", reason=reason)
+        assert failed.value.reason is reason
+
+
+@pytest.mark.usefixtures("reworded")
+def test_a_refused_deploy_gets_its_next_step(swarm, flota, tmp_path, monkeypatch):
+    async def refuse(op, *_):
+        raise not_own(BEN, "the service web", "blog")
+
+    monkeypatch.setattr("flota.manager.controllers.stacks.admission.first_refusal", refuse)
+    (tmp_path / "c.yml").write_text("services: {web: {image: busybox}}")
+    done = flota("stack", "deploy", "-d", "-c", str(tmp_path / "c.yml"), "blog")
+    assert done.err == "flota: garbled. Ask an admin to do it, or for access\n"
+
+
+def test_a_daemon_that_lacks_a_call_is_named_in_one_line():
+    error = AioRpcError(StatusCode.UNIMPLEMENTED, Metadata(), Metadata(), "Method not found!")
+    assert str(failure_of(error, "unix:///unused")).endswith("does not know the request: it is older than this command")

@@ -13,6 +13,7 @@ def waiting(awaited, listening=(), *, error="", protocol=PortConfig.PROTOCOL_TCP
     task.desired_state = TaskState.TASK_STATE_RUNNING
     task.endpoint.spec.ports.add(published_port=8080, target_port=80, protocol=protocol)
     task.status.state, task.status.error = TaskState.TASK_STATE_STARTING, error
+    task.status.causes[:] = [task.status.CAUSE_WRONG_ADDRESS] if "loopback" in error else []
     task.status.container.awaits_ports = True
     task.status.container.listening_ports[:] = listening
     return task

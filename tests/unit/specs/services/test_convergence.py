@@ -397,8 +397,7 @@ def test_only_the_stored_rollout_ends_a_wait() -> None:
     assert not stability.check(100.0), "the leader has yet to count the failure"
 
 
-@pytest.mark.parametrize("leader", ["0.4.0", "current"])
-def test_a_wait_that_begins_after_an_automatic_rollback_succeeds(leader: str) -> None:
+def test_a_wait_that_begins_after_an_automatic_rollback_succeeds() -> None:
     web = service(1)
     web.update_status.state, web.update_status.failure = UpdateStatus.STATE_ROLLBACK_COMPLETED, "task t0 failed"
     running = Tasks(web)(1)
@@ -407,8 +406,6 @@ def test_a_wait_that_begins_after_an_automatic_rollback_succeeds(leader: str) ->
     for now in (0.0, 5.0):
         stored = evaluate(web, [running], {}, stored, 7000 + now).rollout
         assert stored.phase == stored.PHASE_FAILED
-        if leader == "0.4.0":
-            stored.ClearField("apart_from_update")
         convergence.stored = stored_or_evaluated(stored, convergence, now)
         assert stability.check(now) == (now == 5.0)
 

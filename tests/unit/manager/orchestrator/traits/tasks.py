@@ -57,9 +57,9 @@ pending: has no node yet
 unschedulable: finds no node, with the error `full`
     status={state:TASK_STATE_PENDING,error:'full'} node_id=''
 unmet-constraints: finds no node that meets its constraints
-    status={state:TASK_STATE_PENDING,error:'scheduling\x20constraints\x20not\x20satisfied'} node_id=''
+    status={state:TASK_STATE_PENDING,error:'unmet',causes:CAUSE_UNMET_CONSTRAINTS} node_id=''
 too-large: finds no node with enough resources
-    status={state:TASK_STATE_PENDING,error:'insufficient\x20resources'} node_id=''
+    status={state:TASK_STATE_PENDING,error:'too\x20large',causes:CAUSE_INSUFFICIENT_RESOURCES} node_id=''
 unschedulable-from-n1: finds no node, and replaces a task on n1
     status={state:TASK_STATE_PENDING,error:'full'} node_id='' former_node_id='n1'
 needs-room-of-task: finds no node until `task` stops and frees its resources
