@@ -305,7 +305,7 @@ class LifecycleSwarm(FaultySwarm):
     async def add_node(self, **resources):
         node_id = await super().add_node(**resources)
         machine = self.machines[-1]
-        await machine.describe(hostname=machine.name, boot_id="first", can_reboot=True, copies_volumes=False)
+        await machine.describe(hostname=machine.name, boot_id="first", can_reboot=True)
         return node_id
 
     def start_leader(self):
