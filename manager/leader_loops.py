@@ -17,7 +17,7 @@ from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.features import Features
 from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.notifications.loop import Deliveries, Notifications
-from flota.manager.controllers.prefetching import Prefetcher
+from flota.manager.controllers.prefetching import Prefetcher, prefetch_images
 from flota.manager.controllers.reboots.loop import Reboots, call_node
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.schedules.loop import Schedules
@@ -50,6 +50,7 @@ from flota.manager.volumes.preflight.bind_sources import CheckTask
 from flota.manager.volumes.tracking.bind_tracker import BindTracker
 from flota.manager.volumes.tracking.home_tracker import Homes
 from flota.specs.recovery import is_isolated, is_restoring
+from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse
 
 
 class LeaderLoop(Protocol):
@@ -148,7 +149,7 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
                 dispatcher.credentials,
             )
         ),
-        _alone(lambda: Prefetcher(store, clock, node_calls, dispatcher.credentials)),
+        _alone(lambda: Prefetcher(store, clock, partial(prefetch_images, node_calls), dispatcher.credentials)),
         after_restore(_alone(lambda: StackController(operations))),
         external(_alone(lambda: FollowedImages(operations))),
         _alone(lambda: Features(store, lambda: raft.members, parts.level_of, parts.node_id)),
@@ -172,8 +173,19 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
 
 
 def leader_loops(store: Store, clock: Clock, rng: Random) -> list[LeaderLoop]:
-    """New instances of the loops that need only the store, for simulations and benchmarks to run unsupervised."""
-    return [loop for group in loop_groups(Operations(store, clock, rng), None) for loop in group.make()]
+    """New instances of the loops that need only the store, for simulations and benchmarks to run unsupervised.
+
+    Their nodes have no images to pull, so each prefetch succeeds at once.
+    """
+
+    async def prefetch(node_id: str, request: PrefetchImagesRequest) -> PrefetchImagesResponse:
+        return PrefetchImagesResponse()
+
+    async def credentials(image: str) -> str:
+        return ""
+
+    loops = [loop for group in loop_groups(Operations(store, clock, rng), None) for loop in group.make()]
+    return [*loops, Prefetcher(store, clock, prefetch, credentials)]
 
 
 def _alone(make: Callable[[], LeaderLoop]) -> LoopGroup:

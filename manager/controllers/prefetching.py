@@ -41,6 +41,9 @@ _REST_PER_TASK = 0.000_2
 # Characters of a node's error that are stored.
 _MAX_ERROR_LENGTH = 400
 
+# Sends a request to the node with this id. Raises FlotaError.
+AskNode = Callable[[str, PrefetchImagesRequest], Awaitable[PrefetchImagesResponse]]
+
 
 @dataclass
 class _Fetches:
@@ -71,10 +74,10 @@ class Prefetcher(KeyedController[_Key]):
     kinds = ("service", "task", "node")
 
     def __init__(
-        self, store: Store, clock: Clock, nodes: NodeCalls, credentials: Callable[[str], Awaitable[str]]
+        self, store: Store, clock: Clock, ask_node: AskNode, credentials: Callable[[str], Awaitable[str]]
     ) -> None:
         super().__init__(store, clock)
-        self._nodes = nodes
+        self._ask_node = ask_node
         self._credentials = credentials
         self._updating: set[str] = set()
         self._fetches: dict[str, _Fetches] = {}
@@ -158,7 +161,7 @@ class Prefetcher(KeyedController[_Key]):
         while (service := self._store.services.get(key.service_id)) is not None:
             await asyncio.sleep(max(UpdatePlan.of(service).deadline / _POLLS_PER_DEADLINE, _PAUSE))
             with suppress(FlotaError):
-                received = (await prefetch_images(self._nodes, key.node_id, question)).received_bytes
+                received = (await self._ask_node(key.node_id, question)).received_bytes
                 if received not in (0, fetches.received_bytes.get(key.node_id)):
                     fetches.received_bytes[key.node_id] = received
                     fetches.advanced_at = self._clock.now()
@@ -174,7 +177,7 @@ class Prefetcher(KeyedController[_Key]):
             with suppress(FlotaError):
                 asked.registry_auth = await self._credentials(request.references[0]) or request.registry_auth
             try:
-                await prefetch_images(self._nodes, node_id, asked)
+                await self._ask_node(node_id, asked)
             except FlotaError as error:
                 if fetches.received_bytes.get(node_id) != received:
                     attempts = 0

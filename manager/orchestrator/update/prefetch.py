@@ -2,7 +2,7 @@
 
 `missing` lists the nodes that still need the images. manager/controllers/prefetching.py asks these nodes to pull, and
 stores the results in the update status. The first new tasks are created meanwhile, and fail normally if an image does
-not exist. Unreachable nodes and workers of older releases are not waited for.
+not exist. Unreachable nodes are not waited for.
 """
 
 from collections.abc import Iterable
@@ -43,7 +43,7 @@ def missing(service: Service, tables: ReadTables) -> set[str]:
         if not is_started_and_wanted(task) or task.node_id in answered or task.node_id in node_ids:
             continue
         node = tables.nodes.get(task.node_id)
-        if node is None or not node.description.prefetches_images or must_leave(node) or is_restarting(node):
+        if node is None or must_leave(node) or is_restarting(node):
             continue
         has_them = pinned and wanted.issubset(images_of(task.spec))
         if not has_them and is_outdated(service, task, node) and placement_selects(service.spec, node):

@@ -28,7 +28,7 @@ class SlowNode:
     def __init__(self, counts: list[int]) -> None:
         self.counts = counts
 
-    async def ask(self, node_id, method, request, response_type):
+    async def ask(self, node_id, request):
         if not request.asks_for_progress:
             await asyncio.Event().wait()
         return PrefetchImagesResponse(received_bytes=self.counts.pop(0))
@@ -51,7 +51,7 @@ async def test_a_prefetch_that_advances_is_recorded(monkeypatch, counts: list[in
     await cluster.put(Service(id="web", spec=spec, update_status={"state": UpdateStatus.STATE_UPDATING}))
     began = cluster.clock.now()
     running = asyncio.create_task(
-        Prefetcher(cluster.store, cluster.clock, SlowNode(copy.copy(counts)), no_helper).run()
+        Prefetcher(cluster.store, cluster.clock, SlowNode(copy.copy(counts)).ask, no_helper).run()
     )
     await asyncio.sleep(700)
     await cancel(running)

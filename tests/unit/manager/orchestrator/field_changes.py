@@ -1,7 +1,7 @@
 """Describes how a decision changes a stored object, as in `released_at=now proven; clears standby`.
 
 `FIELD=VALUE` is a new value, a bare `FIELD` is a flag that is now set, and the fields after `clears` are no longer set.
-The decision log and status messages are left out.
+The decision log, status messages and the version of a prefetch are left out.
 """
 
 from google.protobuf.duration_pb2 import Duration
@@ -18,7 +18,7 @@ def leaves(message, parents=()):
     """Yield the path of each field that is set, and the text that follows its name."""
     for field, value in message.ListFields():
         path = (*parents, field.name)
-        if field.name in ("decisions", "message"):
+        if field.name in ("decisions", "message") or path[-2:] == ("prefetch", "spec_version"):
             continue
         if isinstance(value, Timestamp):
             yield path, f"={time_in_words(value.seconds)}"

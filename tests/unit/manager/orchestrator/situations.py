@@ -63,6 +63,8 @@ class Situation:
             self._task("db-task", self.db)
             self._task("db-task2", self.db)
         self.tasks, self.nodes = tables.tasks.by("service", "web"), tables.nodes
+        if self.web is not None and not self.web.update_status.HasField("prefetch"):
+            tables.prefetch()
         assert not self._traits, f"unknown objects in {text!r}"
 
     def created_task(self) -> Task:

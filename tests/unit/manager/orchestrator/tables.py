@@ -8,6 +8,7 @@ from flota.manager.confirmations import is_asked, note_answer
 from flota.manager.memory_usage import MemoryUsage
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.service_decision import decide
+from flota.manager.orchestrator.update import prefetch
 from flota.manager.store.schema import KINDS
 from flota.manager.store.tables import Table
 from flota.manager.task_status import note_start
@@ -165,6 +166,14 @@ class Tables:
         for task in copy.deepcopy(list(filter(is_asked, self.tasks))):
             note_answer(task)
             self.tasks.put(task)
+
+    def prefetch(self, service: str = "web") -> None:
+        """Record that the nodes for which an update waits have pulled its images."""
+        updating = self.services.get(service)
+        if node_ids := prefetch.missing(updating, self):
+            known = updating.update_status.prefetch
+            known.CopyFrom(prefetch.answers(updating))
+            known.fetched.extend(sorted(node_ids))
 
     def _stamp(self, obj: object) -> None:
         self.version += 1

@@ -131,6 +131,7 @@ def test_an_update_keeps_the_old_task_if_another_replica_crashes_while_the_new_o
     first, second = tables.task(1), tables.task(2)
     tables.service(replicas=2, spec=web(task={"force_update": 1}))
     tables.decide()
+    tables.prefetch()
     [standby] = (task for task in tables.wanted() if task.replaces == first.id)
     tables.turn(standby, READY)
     tables.turn(second, FAILED)

@@ -91,13 +91,3 @@ def test_a_fix_reaches_the_slots_that_are_down():
             task3=old,waits-for-ports,crash-looping | nothing
     """
     check(table, Situation.task_writes)
-
-
-def test_the_timeout_that_a_worker_of_0_5_0_reports_counts_as_a_wait_for_ports():
-    table = """
-        # The new task2 may need a peer, so the update goes on to the slot that is down, although a third replica is
-        # ready.
-        web=updating,3-replicas task=old,starting task2=slot2,starting,has-process,listen-timed-out task3=slot3,old
-            | create new
-    """
-    check(table, Situation.task_writes)

@@ -13,15 +13,15 @@ PINNED = "app@sha256:" + "1" * 64
 
 
 class Rollout(Update):
-    """A task on each of two nodes that can prefetch."""
+    """A task on each of two nodes, which answer a prefetch only when the test says so."""
+
+    prefetches_at_once = False
 
     def __init__(self, image: str = "app:1", **config: object) -> None:
         super().__init__(0, **config)
         self.replicas, self.spec.task.container.image = 2, image
         self.tables.service(replicas=2, spec=self.spec)
         self.old = [self.tables.task(slot, node=f"n{slot}") for slot in (1, 2)]
-        for node in self.tables.nodes:
-            node.description.prefetches_images = True
 
     @property
     def missing(self) -> set[str]:
@@ -63,10 +63,8 @@ def test_only_nodes_that_need_the_image_and_can_answer_are_waited_for() -> None:
     update.spec.task.placement.constraints.append("node.hostname==n2")
     update.image("app:2")
     assert update.missing == {"n2"}
-    update.tables.node("n2", NodeState.NODE_STATE_DOWN).description.prefetches_images = True
+    update.tables.node("n2", NodeState.NODE_STATE_DOWN)
     assert not update.missing
-    update.tables.node("n2")
-    assert not update.missing, "its worker is of an older release"
 
 
 @pytest.mark.parametrize("config", [{}, {"failure_action": ROLLBACK}])
@@ -141,20 +139,20 @@ def test_a_drain_stops_a_task_once_its_replacement_has_the_image() -> None:
 def test_only_a_running_outdated_task_needs_the_image_on_its_node():
     table = """
         # An update waits for the image on a node that runs an outdated task.
-        web=updating task=old n1=prefetches          | n1
-        web=updating task=old,starting n1=prefetches | nothing
-        web=updating n1=prefetches                   | nothing
+        web=updating,prefetching task=old          | n1
+        web=updating,prefetching task=old,starting | nothing
+        web=updating,prefetching                   | nothing
 
         # Nothing is pulled for an update that has failed.
-        web=update-failed task=old n1=prefetches                    | nothing
+        web=update-failed,prefetching task=old | nothing
 
         # A node that was removed, or whose daemon restarts, is not waited for.
-        web=updating task=old n1=none                  | nothing
-        web=updating task=old n1=prefetches,restarting | nothing
+        web=updating,prefetching task=old n1=none       | nothing
+        web=updating,prefetching task=old n1=restarting | nothing
 
         # A node's answer, even a failure, ends the wait only for the version that it was about, which is 2.
-        web=updating,pull-failed-on-n1 task=old n1=prefetches           | nothing
-        web=updating,pull-failed-on-n1,version-3 task=old n1=prefetches | n1
+        web=updating,pull-failed-on-n1 task=old           | nothing
+        web=updating,pull-failed-on-n1,version-3 task=old | n1
     """
     check(table, lambda case: " ".join(prefetch.missing(case.web, case.tables)))
 

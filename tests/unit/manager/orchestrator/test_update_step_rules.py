@@ -95,8 +95,8 @@ def test_an_old_task_stops_when_the_new_one_may_take_over():
         web=updating task=old,in-restart-delay task2=pending              | nothing
 
         # An old task that is only starting does not wait until the nodes have pulled the new image.
-        web=updating,2-replicas n1=prefetches task=old,starting task2=held,standby task3=old,slot2 | task SHUTDOWN
-        web=updating,2-replicas n1=prefetches task=old,starting task2 task3=old,slot2              | task SHUTDOWN
+        web=updating,2-replicas,prefetching task=old,starting task2=held,standby task3=old,slot2 | task SHUTDOWN
+        web=updating,2-replicas,prefetching task=old,starting task2 task3=old,slot2              | task SHUTDOWN
 
         # The update leaves a slot to a move that is under way there, which still awaits its confirmation.
         web=updating,start-first task=old task2=moved,replaces-task | nothing

@@ -287,7 +287,7 @@ def test_waits_begin_anew_if_the_time_that_has_passed_is_unknown():
         web=updating task=starting                                                        | in 598s
         web=updating,needs-db-started task=old db                                         | in 598s
         web=release-stage,updating,needs-db-started task=old db                           | in 598s
-        web=updating task=old task2=needs-room-of-task,standby,just-started n1=prefetches | in 598s
+        web=updating,prefetching task=old task2=needs-room-of-task,standby,just-started | in 598s
 
         # A gate's limits began anew 2s ago: 300s for the release command, 900s for an earlier one, and 605s for a
         # canary.

@@ -13,6 +13,8 @@ PAUSE, CONTINUE, ROLLBACK = (
 class Update:
     """A running service to update. `image` starts an update, and `go` advances its tasks."""
 
+    prefetches_at_once = True
+
     def __init__(self, replicas: int = 4, start_first: bool = False, **config: object) -> None:
         self.tables = Tables()
         for name in ("n1", "n2"):
@@ -37,6 +39,8 @@ class Update:
         self.spec.task.container.image = image
         self.tables.service(replicas=self.replicas, spec=self.spec)
         self.tables.decide()
+        if self.prefetches_at_once:
+            self.tables.prefetch()
 
     @property
     def service(self) -> Service:
@@ -63,5 +67,7 @@ class Update:
                     self.tables.turn(task, task.desired_state)
                 elif task.status.state == RUNNING and task.spec.container.image == bad:
                     self.tables.turn(task, FAILED)
+            if self.prefetches_at_once:
+                self.tables.prefetch()
             self.tables.decide_and_confirm()
             self.tables.now += seconds + 0.001

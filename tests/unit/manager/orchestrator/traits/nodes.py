@@ -44,8 +44,6 @@ wants-no-tasks-back: does not ask for its tasks after its reboot
     reboot.restores_spread=false
 
 # Resources and abilities
-prefetches: can pull images ahead of an update
-    description.prefetches_images=true
 has-8-cpus: has eight CPUs
     description.resources.nano_cpus=8000000000
 has-data: has the volume `data`

@@ -122,6 +122,8 @@ paused-by-dependency: has an update that a leader before 0.4.0 paused for an unm
     update_status={state:STATE_PAUSED,failure:'it\x20waited'}
 task-missed-deadline: records that `task` missed the update's deadline
     update_status={cause:ROLLOUT_CAUSE_DEADLINE,failed_task_id:'task'}
+prefetching: has no answer yet from the nodes that must pull the update's images
+    update_status.prefetch.spec_version=2
 prefetched-on-n1: records that n1 has pulled the update's images
     update_status.prefetch.fetched='n1'
 update-blames-task: names `task` as the cause of its update's failure
