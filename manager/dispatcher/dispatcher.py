@@ -31,8 +31,6 @@ from flota.v1.dispatcher_pb2 import (
     AssignmentsRequest,
     AttachNetworkRequest,
     AttachNetworkResponse,
-    ConfirmAssignmentsRequest,
-    ConfirmAssignmentsResponse,
     EndSessionRequest,
     EndSessionResponse,
     GetKeptVolumesRequest,
@@ -50,8 +48,6 @@ from flota.v1.dispatcher_pb2 import (
     SessionRequest,
     TellSilentNodesRequest,
     TellSilentNodesResponse,
-    UpdateTaskStatusRequest,
-    UpdateTaskStatusResponse,
     WorkerReport,
 )
 from flota.v1.images_pb2 import (
@@ -230,18 +226,6 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         async for message in term.assignment_messages(current_caller().node_id, request.session_id):
             for piece in fragments(message):
                 yield piece
-
-    async def UpdateTaskStatus(self, request: UpdateTaskStatusRequest, context: Any) -> UpdateTaskStatusResponse:
-        """Raises Unavailable, FailedPrecondition (the session is over), PermissionDenied, InvalidArgument."""
-        await self._now().update_status(current_caller().node_id, request.session_id, request.updates)
-        return UpdateTaskStatusResponse()
-
-    async def ConfirmAssignments(self, request: ConfirmAssignmentsRequest, context: Any) -> ConfirmAssignmentsResponse:
-        """Raises Unavailable, FailedPrecondition (the session is over)."""
-        self._now().confirm_assignments(
-            current_caller().node_id, request.session_id, request.sequence, request.cached_task_ids
-        )
-        return ConfirmAssignmentsResponse()
 
     async def AttachNetwork(self, request: AttachNetworkRequest, context: Any) -> AttachNetworkResponse:
         """Raises Unavailable, FailedPrecondition (the session is over, not attachable), NotFound (no such network)."""

@@ -366,6 +366,8 @@ Global___AnnounceRestartResponse: _TypeAlias = AnnounceRestartResponse  # noqa: 
 
 @_typing.final
 class UpdateTaskStatusRequest(_message.Message):
+    """It is answered when the updates are committed. Only tasks of the reporting node are accepted."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -411,21 +413,6 @@ class UpdateTaskStatusRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UpdateTaskStatusRequest: _TypeAlias = UpdateTaskStatusRequest  # noqa: Y015
-
-@_typing.final
-class UpdateTaskStatusResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___UpdateTaskStatusResponse: _TypeAlias = UpdateTaskStatusResponse  # noqa: Y015
 
 @_typing.final
 class NetworkPeer(_message.Message):
@@ -977,7 +964,7 @@ class AssignmentsMessage(_message.Message):
     missing from the set only after a message without this flag.
     """
     confirm: _builtins.bool
-    """The worker must call ConfirmAssignments once DNS, forwarding and load balancing reflect this message. The leader
+    """The worker must report a confirmation once DNS, forwarding and load balancing reflect this message. The leader
     waits for the confirmation to know that withdrawn tasks get no new connections.
     """
     fragment: _builtins.bytes
@@ -1007,6 +994,10 @@ Global___AssignmentsMessage: _TypeAlias = AssignmentsMessage  # noqa: Y015
 
 @_typing.final
 class ConfirmAssignmentsRequest(_message.Message):
+    """Confirms that the node has applied all messages up to this one. A stopping task is sent its shutdown only after all
+    nodes that could route to it have confirmed, or after one second.
+    """
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SESSION_ID_FIELD_NUMBER: _builtins.int
@@ -1033,21 +1024,6 @@ class ConfirmAssignmentsRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ConfirmAssignmentsRequest: _TypeAlias = ConfirmAssignmentsRequest  # noqa: Y015
-
-@_typing.final
-class ConfirmAssignmentsResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___ConfirmAssignmentsResponse: _TypeAlias = ConfirmAssignmentsResponse  # noqa: Y015
 
 @_typing.final
 class WorkerReport(_message.Message):

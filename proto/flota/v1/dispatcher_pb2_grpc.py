@@ -218,20 +218,10 @@ class DispatcherStub:
                 request_serializer=flota_dot_v1_dot_dispatcher__pb2.HeartbeatRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_dispatcher__pb2.HeartbeatResponse.FromString,
                 _registered_method=True)
-        self.UpdateTaskStatus = channel.unary_unary(
-                '/flota.v1.Dispatcher/UpdateTaskStatus',
-                request_serializer=flota_dot_v1_dot_dispatcher__pb2.UpdateTaskStatusRequest.SerializeToString,
-                response_deserializer=flota_dot_v1_dot_dispatcher__pb2.UpdateTaskStatusResponse.FromString,
-                _registered_method=True)
         self.Assignments = channel.unary_stream(
                 '/flota.v1.Dispatcher/Assignments',
                 request_serializer=flota_dot_v1_dot_dispatcher__pb2.AssignmentsRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_dispatcher__pb2.AssignmentsMessage.FromString,
-                _registered_method=True)
-        self.ConfirmAssignments = channel.unary_unary(
-                '/flota.v1.Dispatcher/ConfirmAssignments',
-                request_serializer=flota_dot_v1_dot_dispatcher__pb2.ConfirmAssignmentsRequest.SerializeToString,
-                response_deserializer=flota_dot_v1_dot_dispatcher__pb2.ConfirmAssignmentsResponse.FromString,
                 _registered_method=True)
         self.AttachNetwork = channel.unary_unary(
                 '/flota.v1.Dispatcher/AttachNetwork',
@@ -340,24 +330,9 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def UpdateTaskStatus(self, request, context):
-        """Returns when the updates are committed. Accepts only tasks of the calling node.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Assignments(self, request, context):
         """Streams the node's assignments while the session lasts: first a complete set, then changes. A second stream in the
         same session closes the first.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ConfirmAssignments(self, request, context):
-        """Confirms that the node has applied all messages up to this one. A stopping task is sent its shutdown only after all
-        nodes that could route to it have confirmed, or after one second.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -477,20 +452,10 @@ def add_DispatcherServicer_to_server(servicer, server):
                     request_deserializer=flota_dot_v1_dot_dispatcher__pb2.HeartbeatRequest.FromString,
                     response_serializer=flota_dot_v1_dot_dispatcher__pb2.HeartbeatResponse.SerializeToString,
             ),
-            'UpdateTaskStatus': grpc.unary_unary_rpc_method_handler(
-                    servicer.UpdateTaskStatus,
-                    request_deserializer=flota_dot_v1_dot_dispatcher__pb2.UpdateTaskStatusRequest.FromString,
-                    response_serializer=flota_dot_v1_dot_dispatcher__pb2.UpdateTaskStatusResponse.SerializeToString,
-            ),
             'Assignments': grpc.unary_stream_rpc_method_handler(
                     servicer.Assignments,
                     request_deserializer=flota_dot_v1_dot_dispatcher__pb2.AssignmentsRequest.FromString,
                     response_serializer=flota_dot_v1_dot_dispatcher__pb2.AssignmentsMessage.SerializeToString,
-            ),
-            'ConfirmAssignments': grpc.unary_unary_rpc_method_handler(
-                    servicer.ConfirmAssignments,
-                    request_deserializer=flota_dot_v1_dot_dispatcher__pb2.ConfirmAssignmentsRequest.FromString,
-                    response_serializer=flota_dot_v1_dot_dispatcher__pb2.ConfirmAssignmentsResponse.SerializeToString,
             ),
             'AttachNetwork': grpc.unary_unary_rpc_method_handler(
                     servicer.AttachNetwork,
@@ -721,33 +686,6 @@ class Dispatcher:
             _registered_method=True)
 
     @staticmethod
-    def UpdateTaskStatus(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/flota.v1.Dispatcher/UpdateTaskStatus',
-            flota_dot_v1_dot_dispatcher__pb2.UpdateTaskStatusRequest.SerializeToString,
-            flota_dot_v1_dot_dispatcher__pb2.UpdateTaskStatusResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def Assignments(request,
             target,
             options=(),
@@ -764,33 +702,6 @@ class Dispatcher:
             '/flota.v1.Dispatcher/Assignments',
             flota_dot_v1_dot_dispatcher__pb2.AssignmentsRequest.SerializeToString,
             flota_dot_v1_dot_dispatcher__pb2.AssignmentsMessage.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ConfirmAssignments(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/flota.v1.Dispatcher/ConfirmAssignments',
-            flota_dot_v1_dot_dispatcher__pb2.ConfirmAssignmentsRequest.SerializeToString,
-            flota_dot_v1_dot_dispatcher__pb2.ConfirmAssignmentsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -133,15 +133,9 @@ class DispatcherStub:
     replaced for five minutes. Returns when the change is committed.
     """
     Heartbeat: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HeartbeatRequest, _dispatcher_pb2.HeartbeatResponse]
-    UpdateTaskStatus: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.UpdateTaskStatusRequest, _dispatcher_pb2.UpdateTaskStatusResponse]
-    """Returns when the updates are committed. Accepts only tasks of the calling node."""
     Assignments: _grpc.UnaryStreamMultiCallable[_dispatcher_pb2.AssignmentsRequest, _dispatcher_pb2.AssignmentsMessage]
     """Streams the node's assignments while the session lasts: first a complete set, then changes. A second stream in the
     same session closes the first.
-    """
-    ConfirmAssignments: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.ConfirmAssignmentsRequest, _dispatcher_pb2.ConfirmAssignmentsResponse]
-    """Confirms that the node has applied all messages up to this one. A stopping task is sent its shutdown only after all
-    nodes that could route to it have confirmed, or after one second.
     """
     AttachNetwork: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachNetworkRequest, _dispatcher_pb2.AttachNetworkResponse]
     """Attaches a standalone container to a network. NOT_FOUND: no such network. FAILED_PRECONDITION: it is not
@@ -199,15 +193,9 @@ class DispatcherAsyncStub(DispatcherStub):
     replaced for five minutes. Returns when the change is committed.
     """
     Heartbeat: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HeartbeatRequest, _dispatcher_pb2.HeartbeatResponse]  # type: ignore[assignment]
-    UpdateTaskStatus: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.UpdateTaskStatusRequest, _dispatcher_pb2.UpdateTaskStatusResponse]  # type: ignore[assignment]
-    """Returns when the updates are committed. Accepts only tasks of the calling node."""
     Assignments: _aio.UnaryStreamMultiCallable[_dispatcher_pb2.AssignmentsRequest, _dispatcher_pb2.AssignmentsMessage]  # type: ignore[assignment]
     """Streams the node's assignments while the session lasts: first a complete set, then changes. A second stream in the
     same session closes the first.
-    """
-    ConfirmAssignments: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.ConfirmAssignmentsRequest, _dispatcher_pb2.ConfirmAssignmentsResponse]  # type: ignore[assignment]
-    """Confirms that the node has applied all messages up to this one. A stopping task is sent its shutdown only after all
-    nodes that could route to it have confirmed, or after one second.
     """
     AttachNetwork: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachNetworkRequest, _dispatcher_pb2.AttachNetworkResponse]  # type: ignore[assignment]
     """Attaches a standalone container to a network. NOT_FOUND: no such network. FAILED_PRECONDITION: it is not
@@ -300,14 +288,6 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_dispatcher_pb2.HeartbeatResponse, _abc.Awaitable[_dispatcher_pb2.HeartbeatResponse]]: ...
 
     @_abc_1.abstractmethod
-    def UpdateTaskStatus(
-        self,
-        request: _dispatcher_pb2.UpdateTaskStatusRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_dispatcher_pb2.UpdateTaskStatusResponse, _abc.Awaitable[_dispatcher_pb2.UpdateTaskStatusResponse]]:
-        """Returns when the updates are committed. Accepts only tasks of the calling node."""
-
-    @_abc_1.abstractmethod
     def Assignments(
         self,
         request: _dispatcher_pb2.AssignmentsRequest,
@@ -315,16 +295,6 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_dispatcher_pb2.AssignmentsMessage], _abc.AsyncIterator[_dispatcher_pb2.AssignmentsMessage]]:
         """Streams the node's assignments while the session lasts: first a complete set, then changes. A second stream in the
         same session closes the first.
-        """
-
-    @_abc_1.abstractmethod
-    def ConfirmAssignments(
-        self,
-        request: _dispatcher_pb2.ConfirmAssignmentsRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_dispatcher_pb2.ConfirmAssignmentsResponse, _abc.Awaitable[_dispatcher_pb2.ConfirmAssignmentsResponse]]:
-        """Confirms that the node has applied all messages up to this one. A stopping task is sent its shutdown only after all
-        nodes that could route to it have confirmed, or after one second.
         """
 
     @_abc_1.abstractmethod

@@ -59,7 +59,7 @@ async def test_requests_are_limited_to_4_mib_and_not_decoded_before_authorizatio
     """Decoding such a 16 MiB request takes 464 MiB of memory."""
     cluster = ClusterPki(tmp_path)
     many = EMPTY * (8 << 20)
-    get, update = "/flota.v1.Control/GetNode", "/flota.v1.Dispatcher/UpdateTaskStatus"
+    get, update = "/flota.v1.Control/GetNode", "/flota.v1.Dispatcher/Heartbeat"
     async with serving(cluster) as address:
         for name, role, method, request, code, words in (
             ("w1", WORKER, get, many, REFUSED, f"a worker may not call {get}"),
