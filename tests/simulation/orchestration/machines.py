@@ -179,6 +179,8 @@ class Machine:
         self.heard_at = world.clock.now()
         self.gaps: list[tuple[float, float]] = []
         self.announced_at = -math.inf
+        # Like the real worker, the machine opens no session until its announcement of a restart is answered.
+        self._is_announcing = False
         self._journal = _Journal(Path())
         self._changed = asyncio.Event()
         self._daemon: asyncio.Task[None] | None = None
@@ -215,10 +217,12 @@ class Machine:
         """Stop the daemon, leaving the containers running. With `in_order`, announce the restart first."""
         if in_order and self._session is not None and self.sends and self.receives and not self.stalled:
             term, session_id = self._session
+            self._is_announcing = True
             with suppress(FlotaError, TimeoutError):
                 async with asyncio.timeout(_TIMEOUT):
                     await term.announce_restart(self.id, session_id)
                     self.announced_at = self.world.clock.now()
+            self._is_announcing = False
         daemon, self._daemon = self._daemon, None
         if daemon is not None:
             daemon.cancel()
@@ -265,7 +269,7 @@ class Machine:
             wait = 0.1
             while True:
                 term = self.world.term
-                if term is not None and self.sends and self.receives and not self.stalled:
+                if term is not None and self.sends and self.receives and not (self.stalled or self._is_announcing):
                     try:
                         await self._keep_session(term)
                     except* FailedPrecondition:
