@@ -470,7 +470,7 @@ def _started_without_listening(task: Task) -> bool:
         return False
     container = status.container
     has_warning = status.state == _RUNNING and not (container.healthy or container.unhealthy)
-    # Workers of 0.4.0 do not set `listen_timed_out`.
+    # A task that started under release 0.4.0 lacks `listen_timed_out`.
     has_closed_port = not set(task.predecessor_ports) <= set(container.listening_ports)
     return has_warning and (container.listen_timed_out or has_closed_port)
 
