@@ -138,7 +138,7 @@ class JobImages(KeyedController[str | _Key]):
         holders = self._holders()
         if holders is None:
             return
-        ready = [node for node in self._store.nodes if is_node_ready(node) and node.description.prefetches_images]
+        ready = [node for node in self._store.nodes if is_node_ready(node)]
         by_architecture: dict[str, list[Node]] = {}
         for node in ready:
             if placement_selects(spec, node):

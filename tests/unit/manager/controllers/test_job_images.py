@@ -1,7 +1,6 @@
 """The images of scheduled jobs are fetched ahead of their runs, and a deploy warns of what it has learnt."""
 
 import asyncio
-import copy
 from random import Random
 
 import pytest
@@ -46,9 +45,7 @@ async def nodes(monkeypatch):
     await cluster.begin()
     await cluster.add_node("w1")
     nodes = Nodes(cluster)
-    for node in map(copy.deepcopy, list(cluster.store.nodes)):
-        node.description.prefetches_images = True
-        await cluster.put(node)
+    for node in cluster.store.nodes:
         nodes.holders.put(node.id, HeldImages())
 
     async def no_helper(image):

@@ -9,7 +9,6 @@ from flota.base.background import cancel
 from flota.manager.controllers.prefetching import Prefetcher
 from flota.manager.orchestrator.update import prefetch
 from flota.manager.task_status import note_download
-from flota.specs.status_phrases import DOWNLOADS_IMAGE
 from flota.v1.local_pb2 import PrefetchImagesResponse
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import UpdateStatus
@@ -59,8 +58,8 @@ async def test_a_prefetch_that_advances_is_recorded(monkeypatch, counts: list[in
     assert advanced_at == (pytest.approx(began + advanced_after, abs=2) if advanced_after else 0)
 
 
-@pytest.mark.parametrize(("message", "stored"), [(DOWNLOADS_IMAGE + "1B of 2B", 7), ("preparing", 0)])
-def test_a_tasks_download_is_recorded(message: str, stored: int) -> None:
-    task = Task(status={"message": message, "applied_at": {"seconds": 7}})
+@pytest.mark.parametrize(("download", "stored"), [({"arrived_bytes": 1}, 7), (None, 0)])
+def test_a_tasks_download_is_recorded(download: dict[str, int] | None, stored: int) -> None:
+    task = Task(status={"state": "TASK_STATE_PREPARING", "download": download, "applied_at": {"seconds": 7}})
     note_download(task)
     assert task.download_advanced_at.seconds == stored
