@@ -1,6 +1,7 @@
 """Create, update, roll back and remove services, inside a transaction. No function changes the spec it is given."""
 
 from collections.abc import Collection, Hashable
+from enum import Enum, auto
 
 from google.protobuf.duration_pb2 import Duration
 
@@ -132,6 +133,38 @@ def create_service(
     return service
 
 
+class Origin(Enum):
+    """Where the spec of an update comes from."""
+
+    # A user's request, or a loop that acts as a user would.
+    REQUEST = auto()
+    # A service's rollback to a version that must first pass its release command or canary.
+    UNPASSED_VERSION = auto()
+    # A stack's files.
+    FILES = auto()
+    # A stack's revision that was not deployed completely.
+    REVISION = auto()
+    # A stack's revision whose jobs have run, so that the service does not wait for them.
+    COMPLETED_REVISION = auto()
+    # The running commit of a followed stack, which overwrites changes by hand.
+    RUNNING_COMMIT = auto()
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the spec was accepted before. It skips new limits, and a release command or canary that it passed."""
+        return self in (Origin.REVISION, Origin.COMPLETED_REVISION, Origin.RUNNING_COMMIT)
+
+    @property
+    def is_rollback(self) -> bool:
+        """Whether the present version is rejected, so that no poll may bring its digest back."""
+        return self in (Origin.UNPASSED_VERSION, Origin.REVISION, Origin.COMPLETED_REVISION)
+
+    @property
+    def is_stack(self) -> bool:
+        """Whether a stack gives the spec. Only a stack can turn a service into a job."""
+        return self is Origin.FILES or self.is_stored
+
+
 def update_service(
     tx: Transaction,
     op: Operation,
@@ -140,10 +173,7 @@ def update_service(
     version: Version | None = None,
     as_given: bytes = b"",
     *,
-    goes_back: bool = False,
-    leaves_digest: bool = False,
-    has_run: bool = False,
-    may_become_job: bool = False,
+    origin: Origin = Origin.REQUEST,
     explicit_monitors: Collection[str] = (),
 ) -> Service:
     """Update a service's spec. Any update runs a failed job again.
@@ -153,22 +183,60 @@ def update_service(
     `as_given` is the spec as a Docker API client sent it. Docker shows even a no-op update, so a no-op with `as_given`
     is stored, but keeps the rollback target.
 
-    `goes_back` means that `spec` is an earlier revision. It skips the release command and canary if it passed them
-    before. With `has_run`, the service also does not wait for the jobs that it depends on. With `leaves_digest`,
-    no poll brings back the digest that the service has now.
-
     Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode), FailedPrecondition.
     """
     stored = _stored(tx, op, "UpdateService", reference)
+    _check_update(tx, stored, spec, version, origin)
+    changed = _with_spec(tx, op, stored, spec, origin, explicit_monitors)
+    if as_given := _storable(as_given):
+        changed.as_given = as_given
+        changed.repeated_spec_version.CopyFrom(stored.spec_version)
+    runs_again = (
+        is_job(changed)
+        and not changed.spec.stopped
+        and is_failed_job(stored, tasks_of(tx, stored.id, REPLICAS), tx.nodes)
+    )
+    if changed.spec != stored.spec or is_unsuccessful(stored):
+        changed = _with_update_status(changed, stored, op.now())
+    elif not as_given and not runs_again and changed.explicit_monitors == stored.explicit_monitors:
+        return stored
+    elif not update_status.is_under_way(stored):
+        # Docker's client would take the result of the previous update for the result of this one.
+        changed.ClearField("update_status")
+    carry_standing(tx, changed, stored)
+    if changed.spec != stored.spec:
+        changed = _as_new_revision(tx, op, changed, stored, origin)
+    if runs_again and changed.job_status == stored.job_status:
+        _begin_run(changed, op.now())
+    tx.update(changed)
+    return changed
+
+
+def _check_update(tx: Transaction, stored: Service, spec: ServiceSpec, version: Version | None, origin: Origin) -> None:
+    """Refuse a spec that is invalid, based on an outdated version, or that changes the service's name or mode."""
     name = stored.spec.annotations.name
-    if not goes_back:
+    if not origin.is_stored:
         check_size(tx, spec, stored)
     check_service(spec)
     check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
     if spec.annotations.name != name:
         raise Unsupported(f"service {name} cannot be renamed to {spec.annotations.name!r}: create another one")
-    if not (may_become_job and becomes_job(stored.spec, spec)):
+    if not (origin.is_stack and becomes_job(stored.spec, spec)):
         _check_same_mode(spec, stored)
+
+
+def _with_spec(
+    tx: Transaction,
+    op: Operation,
+    stored: Service,
+    spec: ServiceSpec,
+    origin: Origin,
+    explicit_monitors: Collection[str],
+) -> Service:
+    """Return a copy of the service with the completed and admitted spec.
+
+    Admission pins signed images, so the result may equal the stored spec although `spec` does not.
+    """
     changed = Service()
     changed.CopyFrom(stored)
     changed.spec.CopyFrom(with_defaults(spec))
@@ -178,48 +246,34 @@ def update_service(
     _complete(tx, op, changed.spec, stored.spec)
     keep_admins_login(tx, op.caller_in(tx), changed.spec, stored.spec)
     if changed.spec != stored.spec:
-        if not goes_back:
+        if not origin.is_stored:
             check_template_work(tx, changed.spec, stored)
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
-    if as_given := _storable(as_given):
-        changed.as_given = as_given
-        changed.repeated_spec_version.CopyFrom(stored.spec_version)
-    runs_again = (
-        is_job(changed)
-        and not changed.spec.stopped
-        and is_failed_job(stored, tasks_of(tx, stored.id, REPLICAS), tx.nodes)
-    )
-    # Compare again, because pinning a signed image may have made the spec equal to the stored one.
-    if changed.spec == stored.spec and not is_unsuccessful(stored):
-        if not as_given and not runs_again and changed.explicit_monitors == stored.explicit_monitors:
-            return stored
-        if not update_status.is_under_way(stored):
-            # Docker's client would take the result of the previous update for the result of this one.
-            changed.ClearField("update_status")
-    else:
-        changed = _with_update_status(changed, stored, op.now())
-    carry_standing(tx, changed, stored)
-    if changed.spec != stored.spec:
-        _begin_update(tx, op, changed, stored)
-        _note_follower(tx, op, changed, stored)
-        record_update(changed)
-        if leaves_digest:
-            record_rollback(changed, stored)
-        if goes_back and not gate_status.has_not_passed(stored, changed.spec):
-            update_status.leave_gate(changed)
-        elif gate_status.is_new_version(stored.spec, changed.spec):
-            gate_status.close(changed)
-        if is_asleep(stored) and is_another(stored.spec.task, changed.spec.task):
-            # No outdated task will begin the update, and only an update runs the failure action.
-            changed = update_status.begun(changed, "update in progress", op.now())
-        if has_run or gate_status.is_new_version(stored.spec, changed.spec):
-            changed.restored = has_run
-        record(tx, stored, "created", seconds(stored.meta.created_at))
-        record(tx, changed, "updated", op.now())
-    if runs_again and changed.job_status == stored.job_status:
-        _begin_run(changed, op.now())
-    tx.update(changed)
+    return changed
+
+
+def _as_new_revision(tx: Transaction, op: Operation, changed: Service, stored: Service, origin: Origin) -> Service:
+    """Begin the update to a changed spec, and record both specs in the history."""
+    _begin_update(tx, op, changed, stored)
+    _note_follower(tx, op, changed, stored)
+    record_update(changed)
+    if origin.is_rollback:
+        record_rollback(changed, stored)
+    is_new_version = gate_status.is_new_version(stored.spec, changed.spec)
+    if origin.is_stored and not gate_status.has_not_passed(stored, changed.spec):
+        update_status.leave_gate(changed)
+    elif is_new_version:
+        gate_status.close(changed)
+    if is_asleep(stored) and is_another(stored.spec.task, changed.spec.task):
+        # No outdated task will begin the update, and only an update runs the failure action.
+        changed = update_status.begun(changed, "update in progress", op.now())
+    if origin is Origin.COMPLETED_REVISION:
+        changed.restored = True
+    elif is_new_version:
+        changed.restored = False
+    record(tx, stored, "created", seconds(stored.meta.created_at))
+    record(tx, changed, "updated", op.now())
     return changed
 
 
@@ -456,7 +510,7 @@ def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, 
     earlier = changed.spec.SerializeToString(deterministic=True)
     _complete(tx, op, changed.spec, stored.spec)
     if gate_status.has_not_passed(stored, changed.spec):
-        return update_service(tx, op, stored.id, changed.spec, leaves_digest=True)
+        return update_service(tx, op, stored.id, changed.spec, origin=Origin.UNPASSED_VERSION)
     changed.defers_ports = defers_ports(stored) and changed.spec.stopped
     _admit(tx, op, changed, stored, goes_back=True)
     if changed.spec.SerializeToString(deterministic=True) != earlier:

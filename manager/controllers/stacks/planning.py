@@ -3,7 +3,7 @@
 import asyncio
 import hmac
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
@@ -107,95 +107,147 @@ async def make_plan(
     """Plan a deploy or rollback. Raises FailedPrecondition, InvalidArgument or NotFound.
 
     `logins` are the registry credentials for a rollback, by service. `kept` is set for an automatic rollback, which
-    removes none of these services and keeps the digests of services that follow their image. `since` is set for a
-    followed stack: only differences from that baseline are applied.
+    removes none of these services. `since` is set for a followed stack: only differences from that baseline count.
     """
     resolve_image = given.resolve_image or "always"
     if resolve_image not in _RESOLVE_IMAGE:
         raise InvalidArgument.of("resolve_image", resolve_image, f"allowed are {', '.join(_RESOLVE_IMAGE)}")
     tx = await op.trial()
-    rollback = given.WhichOneof("desired") == "revision"
-    if rollback:
+    warnings: list[str] = []
+    if given.HasField("spec"):
+        stack = Stack.from_message(name, given.spec)
+    elif given.HasField("revision"):
         stack, warnings = await _from_revision(store, op, name, given.revision, logins or {})
-    elif given.HasField("spec"):
-        stack, warnings = Stack.from_message(name, given.spec), []
     else:
         raise InvalidArgument("the request has neither a stack spec nor a revision")
-    state = state_of(store, name)
-    add_credentials(tx, op.caller_in(tx), stack, state, inherits_logins=given.inherits_logins)
-    if not is_admin(op.caller_in(tx)):
-        warnings += withhold_host_network(stack, state.services)
-    warnings += await withhold_names(store, op.caller_in(tx), stack, state.services)
-    # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
-    warnings += await asyncio.to_thread(apply_additions, stack, state.services)
-    await asyncio.to_thread(_check, stack)
-    if not rollback:
-        await asyncio.to_thread(network_modes.check, stack, state, revisions(store, name))
-    in_hand = state.services
-    if rollback and kept is not None:
-        left = set(kept) - {spec.annotations.name for spec in stack.services}
-        in_hand = {key: service for key, service in in_hand.items() if key not in left}
-        _keep_followed_digests(stack, state)
-    secrets, unreadable = _as_seen_by(op.caller_in(tx), state.secrets)
-    for spec in stack.secrets:
-        if (secret := spec.annotations.name) in unreadable and not spec.generate_length:
-            warnings.append(f"the content of secret {secret} is not compared with the file: your role may not read it")
+    planner = _Planner(store, op, tx, stack, state_of(store, name), resolve_image, warnings)
+    await planner.admit(inherits_logins=given.inherits_logins)
+    if given.HasField("spec"):
+        return await planner.deploy(prunes=given.prune, since=since)
+    if kept is None:
+        return await planner.roll_back(given.revision)
+    if since is None:
+        return await planner.roll_back_automatically(given.revision, kept)
+    return await planner.undo_drift(kept, since)
 
-    def same_secret(stored: Secret, spec: SecretSpec) -> bool:
-        return stored.spec.annotations.name in unreadable or hmac.compare_digest(stored.spec.data, spec.data)
 
-    tasks = {key: store.tasks.by("service", service.id) for key, service in state.services.items()}
-    nodes = {node.id: node for node in store.nodes}
-    seen = replace(
-        state, services=in_hand, secrets=secrets, all_networks={network.id: network for network in store.networks}
-    )
+@dataclass
+class _Planner:
+    """Makes one plan. After `admit`, each kind of change has its method."""
 
-    # Never prune the secrets that a followed stack uses as credentials. No Compose file declares them, and their
-    # content cannot be read back.
-    in_use = {key for key, secret in state.secrets.items() if _is_followed_with(store, secret)}
-    if rollback:
-        resolution = rotations.resolve_restored(store, stack, state, undoes_drift=since is not None)
-    else:
-        resolution = rotations.resolve_external(store, op.caller_in(tx), stack, state)
-    seen.resolved = resolution.versions
-    warnings += resolution.warnings
-    past = store.stack_revisions.by("stack", name)
-    seen.converts_to_jobs = not rollback
-    # Undoing drift does not count as a rollback, because it restores the current commit.
-    leaves_jobs = rollback and since is None
-    completed = {one.number for one in past if one.outcome in ("", CONVERGED) and not one.incomplete}
+    store: Store
+    op: Operation
+    tx: Transaction
+    stack: Stack
+    state: StackState
+    resolve_image: str
+    warnings: list[str]
 
-    def work() -> DeployPlan:
-        seen.tasks = {key: sum(map(is_wanted, filter(is_replica, own))) for key, own in tasks.items()}
-        jobs = run_once(stack.services) & {key for key, one in state.services.items() if not is_scheduled(one)}
-        seen.failed_jobs = {key for key in jobs if has_failed_for_good(state.services[key], tasks[key], nodes)}
-        prune = given.prune or rollback
-        return plan(
-            stack,
-            seen,
-            prune=prune,
-            keep_secrets=in_use,
-            keep_objects=rollback,
-            leaves_jobs=leaves_jobs,
-            revisions=past,
-            undoes_additions=(rollback and kept is not None) or (since is not None and since.undoes_drift),
-            resolve_image=resolve_image,
-            same_secret=same_secret,
-            since=since,
-        )
+    @property
+    def _caller(self) -> Caller:
+        return self.op.caller_in(self.tx)
 
-    made = replace(await asyncio.to_thread(work), pinned_versions=tuple(resolution.pinned))
-    made = await asyncio.to_thread(without_passwords, made, op.caller_in(tx), state)
-    if rollback and kept is None and since is None:
+    async def admit(self, *, inherits_logins: bool) -> None:
+        """Complete the stack with what the caller may have, and validate it."""
+        stack, services = self.stack, self.state.services
+        add_credentials(self.tx, self._caller, stack, self.state, inherits_logins=inherits_logins)
+        if not is_admin(self._caller):
+            self.warnings += withhold_host_network(stack, services)
+        self.warnings += await withhold_names(self.store, self._caller, stack, services)
+        # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
+        self.warnings += await asyncio.to_thread(apply_additions, stack, services)
+        await asyncio.to_thread(_check, stack)
+
+    async def deploy(self, *, prunes: bool, since: Baseline | None) -> Planned:
+        """Plan the deploy of files or of a commit."""
+        await asyncio.to_thread(network_modes.check, self.stack, self.state, revisions(self.store, self.stack.name))
+        resolution = rotations.resolve_external(self.store, self._caller, self.stack, self.state)
+        rules = partial(plan, prune=prunes, since=since, undoes_additions=since is not None and since.undoes_drift)
+        made = await self._plan(rules, replace(self.state, converts_to_jobs=True), resolution)
+        await self._check_data(made, is_rollback=False)
+        return Planned(self.stack, self.state, made, self.warnings)
+
+    async def roll_back(self, revision: int) -> Planned:
+        """Plan a user's rollback, which also takes followed images back."""
+        rules = partial(plan, prune=True, keep_objects=True, leaves_jobs=True)
+        seen = replace(self.state)
+        made = await self._plan(rules, seen, rotations.resolve_rollback(self.store, self.stack))
         for step in made.changes:
             if isinstance(step.spec, ServiceSpec):
-                check_images_exist(tx, op, step.spec)
-    switched = await check_data_kept(store, made, state, is_rollback=rollback)
-    warnings += [Finding(text, Severity.DATA_LOSS) for text in switched]
-    if rollback and kept is None:
-        warnings += polled_images_taken_back(made, state.services)
-    has_run = leaves_jobs and given.revision in completed
-    return Planned(stack, state, made, warnings, has_run)
+                check_images_exist(self.tx, self.op, step.spec)
+        await self._check_data(made, is_rollback=True)
+        self.warnings += polled_images_taken_back(made, self.state.services)
+        return Planned(self.stack, self.state, made, self.warnings, has_run=self._was_completed(revision))
+
+    async def roll_back_automatically(self, revision: int, kept: Collection[str]) -> Planned:
+        """Plan the return of a followed stack to its last good commit."""
+        _keep_followed_digests(self.stack, self.state)
+        rules = partial(plan, prune=True, keep_objects=True, leaves_jobs=True, undoes_additions=True)
+        made = await self._plan(rules, self._state_without(kept), rotations.resolve_rollback(self.store, self.stack))
+        await self._check_data(made, is_rollback=True)
+        return Planned(self.stack, self.state, made, self.warnings, has_run=self._was_completed(revision))
+
+    async def undo_drift(self, kept: Collection[str], since: Baseline) -> Planned:
+        """Plan the undoing of changes by hand. It restores the running commit, so it also restores that one's jobs."""
+        _keep_followed_digests(self.stack, self.state)
+        rules = partial(plan, prune=True, keep_objects=True, undoes_additions=True, since=since)
+        resolution = rotations.resolve_drift(self.store, self.stack, self.state)
+        made = await self._plan(rules, self._state_without(kept), resolution)
+        await self._check_data(made, is_rollback=True)
+        return Planned(self.stack, self.state, made, self.warnings)
+
+    def _state_without(self, kept: Collection[str]) -> StackState:
+        """Return the state for a revision, without the kept services that it lacks. No plan can then remove these."""
+        hidden = set(kept) - {spec.annotations.name for spec in self.stack.services}
+        services = {name: service for name, service in self.state.services.items() if name not in hidden}
+        return replace(self.state, services=services)
+
+    async def _plan(
+        self, rules: Callable[..., DeployPlan], seen: StackState, resolution: rotations.Resolution
+    ) -> DeployPlan:
+        """Complete `seen`, a copy of the state, as the caller may see it. Then compare the stack with it."""
+        store, stack, services = self.store, self.stack, self.state.services
+        seen.secrets, unreadable = _as_seen_by(self._caller, self.state.secrets)
+        seen.all_networks = {network.id: network for network in store.networks}
+        seen.resolved = resolution.versions
+        for spec in stack.secrets:
+            if (name := spec.annotations.name) in unreadable and not spec.generate_length:
+                text = f"the content of secret {name} is not compared with the file: your role may not read it"
+                self.warnings.append(text)
+        self.warnings += resolution.warnings
+        tasks = {name: store.tasks.by("service", service.id) for name, service in services.items()}
+        nodes = {node.id: node for node in store.nodes}
+        past = store.stack_revisions.by("stack", stack.name)
+        # Never prune the secrets that a followed stack uses as credentials. No Compose file declares them, and their
+        # content cannot be read back.
+        credentials = {name for name, secret in self.state.secrets.items() if _is_followed_with(store, secret)}
+
+        def same_secret(stored: Secret, spec: SecretSpec) -> bool:
+            return stored.spec.annotations.name in unreadable or hmac.compare_digest(stored.spec.data, spec.data)
+
+        def work() -> DeployPlan:
+            seen.tasks = {name: sum(map(is_wanted, filter(is_replica, own))) for name, own in tasks.items()}
+            jobs = run_once(stack.services) & {name for name, one in services.items() if not is_scheduled(one)}
+            seen.failed_jobs = {name for name in jobs if has_failed_for_good(services[name], tasks[name], nodes)}
+            return rules(
+                stack,
+                seen,
+                keep_secrets=credentials,
+                revisions=past,
+                resolve_image=self.resolve_image,
+                same_secret=same_secret,
+            )
+
+        made = replace(await asyncio.to_thread(work), pinned_versions=tuple(resolution.pinned))
+        return await asyncio.to_thread(without_passwords, made, self._caller, self.state)
+
+    async def _check_data(self, made: DeployPlan, *, is_rollback: bool) -> None:
+        switched = await check_data_kept(self.store, made, self.state, is_rollback=is_rollback)
+        self.warnings += [Finding(text, Severity.DATA_LOSS) for text in switched]
+
+    def _was_completed(self, number: int) -> bool:
+        past = self.store.stack_revisions.by("stack", self.stack.name)
+        return any(one.number == number and one.outcome in ("", CONVERGED) and not one.incomplete for one in past)
 
 
 def _is_followed_with(store: Store, secret: Secret) -> bool:

@@ -66,7 +66,7 @@ def resolve_external(store: Store, caller: Caller, stack: Stack, state: StackSta
 def _prefix_route_names(store: Store, stack: Stack, kind: str, live: set[str]) -> None:
     """Let a route name the stack's own error page or user list by its key in the file.
 
-    If an object has exactly that name, the route means it, as before 0.10.0, unless the stack already uses its own.
+    If an object has exactly that name, the route means it, unless the stack already uses its own.
     """
     declared = {spec.annotations.name for spec in getattr(stack, f"{kind}s")}
     route_field = "users_secret" if kind == "secret" else "error_page"
@@ -88,47 +88,65 @@ def _why_kept(caller: Caller, held: File, current: File) -> str:
     return ""
 
 
-def resolve_restored(store: Store, stack: Stack, state: StackState, undoes_drift: bool) -> Resolution:
-    """Give a rollback the revision's versions. Undoing drift keeps the versions of later rotations instead."""
+def resolve_rollback(store: Store, stack: Stack) -> Resolution:
+    """Give a rollback the revision's versions, and warn of removed ones that no service needs."""
     assert stack.restored is not None
     resolution = Resolution(pinned=list(stack.restored.pinned_versions))
     for kind in KINDS:
-        named = named_by(stack.services, kind)
-        added = _live_names(state, kind) - named
+        needed = named_by(stack.services, kind)
         for name in sorted(used_versions(stack.restored, kind)):
-            version = table_of(store, kind).by_name(name)
-            if undoes_drift:
-                # The replaced version may have been removed.
-                current = current_version(store, kind, name_of(version) if version else name)
-                current = current or current_version(store, kind, name.rpartition(".")[0])
-                version = current if current is not None and full_name(current) in added else version
-            elif version is None and name not in named:
+            if (version := table_of(store, kind).by_name(name)) is not None:
+                resolution.versions[kind, name] = full_name(version)
+            elif name not in needed:
                 resolution.warnings.append(f"{kind} {name} is not restored: it was removed")
-            if version is not None:
+    return resolution
+
+
+def resolve_drift(store: Store, stack: Stack, state: StackState) -> Resolution:
+    """Give the undoing of drift the revision's versions, except where a later rotation has replaced them."""
+    assert stack.restored is not None
+    resolution = Resolution(pinned=list(stack.restored.pinned_versions))
+    for kind in KINDS:
+        added_since = _live_names(state, kind) - named_by(stack.services, kind)
+        for name in sorted(used_versions(stack.restored, kind)):
+            current = _successor(store, kind, name)
+            if current is not None and full_name(current) in added_since:
+                resolution.versions[kind, name] = full_name(current)
+            elif (version := table_of(store, kind).by_name(name)) is not None:
                 resolution.versions[kind, name] = full_name(version)
     return resolution
+
+
+def _successor(store: Store, kind: str, name: str) -> File | None:
+    """Return the current version of the object that has, or had, a version with this name."""
+    version = table_of(store, kind).by_name(name)
+    current = current_version(store, kind, name_of(version) if version else name)
+    # A removed version has left only its name, which ends with its number.
+    return current or current_version(store, kind, name.rpartition(".")[0])
 
 
 def reactivate(tx: Transaction, failed: ServiceSpec, restored: ServiceSpec) -> list[str]:
     """Make the stack's own versions current again that an automatic rollback gives a service. Return their entries."""
     entries = []
     for kind in KINDS:
-        replaced = named_by([failed], kind)
-        for name in sorted(named_by([restored], kind) - replaced):
+        of_failed_spec = named_by([failed], kind)
+        for name in sorted(named_by([restored], kind) - of_failed_spec):
             version = table_of(tx, kind).by_name(name)
-            if version is None or _newest(tx, kind, name_of(version), replaced) is None:
+            if version is None or _newest(tx, kind, name_of(version), of_failed_spec) is None:
                 continue
             entries.append(entry(kind, name))
-            current = current_version(tx, kind, name_of(version))
-            if (
-                current is not None
-                and full_name(current) in replaced
-                and owner_of(version) == stack_of(restored.annotations)
-            ):
-                activated = copy.deepcopy(version)
-                activated.spec.annotations.labels.update(activation([current]))
-                tx.update(activated)
+            if owner_of(version) == stack_of(restored.annotations):
+                _replace_failed_version(tx, kind, version, of_failed_spec)
     return entries
+
+
+def _replace_failed_version(tx: Transaction, kind: str, version: File, of_failed_spec: set[str]) -> None:
+    """Make `version` current, unless a rotation has already replaced the version that has failed."""
+    current = current_version(tx, kind, name_of(version))
+    if current is not None and full_name(current) in of_failed_spec:
+        activated = copy.deepcopy(version)
+        activated.spec.annotations.labels.update(activation([current]))
+        tx.update(activated)
 
 
 def of_versions(store: Store, tx: Transaction, plan: DeployPlan, state: StackState) -> Iterator[Finding]:
@@ -136,25 +154,41 @@ def of_versions(store: Store, tx: Transaction, plan: DeployPlan, state: StackSta
 
     The plan has been applied to the trial `tx`, but not to `store`.
     """
-    before = {kind: _live_names(state, kind) for kind in KINDS}
     specs = [service.spec for service in tx.services.by("stack", plan.stack)]
-    after = {kind: named_by(specs, kind) for kind in KINDS}
-    for kind, _, name in (listed.partition(" ") for listed in plan.versions):
+    used = {kind: named_by(specs, kind) for kind in KINDS}
+    dropped = {kind: _live_names(state, kind) - used[kind] for kind in KINDS}
+    for listed in plan.versions:
+        kind, _, name = listed.partition(" ")
         if (version := table_of(tx, kind).by_name(name)) is None:
             continue
-        plain = name_of(version)
-        former = current_version(store, kind, plain)
-        current = current_version(tx, kind, plain)
-        replaced = before[kind] - after[kind] if name in after[kind] else set()
-        if former is not None and current is not None and former.id != current.id == version.id:
+        replaced = set(dropped[kind]) if name in used[kind] else set()
+        if (former := _displaced_by(store, tx, kind, version)) is not None:
             replaced.add(full_name(former))
-            yield from (Finding(each.text, remedy=str(each.fix)) for each in outdated_consumers(tx, kind, plain))
-        stored = table_of(store, kind).by_name(name)
-        if stored is None and isinstance(version, Secret) and was_removed(tx, version):
+            for consumer in outdated_consumers(tx, kind, name_of(version)):
+                yield Finding(consumer.text, remedy=str(consumer.fix))
+        yield from _of_older_value(store, tx, kind, version, replaced)
+
+
+def _displaced_by(store: Store, tx: Transaction, kind: str, version: File) -> File | None:
+    """Return the version that was current, if the plan makes `version` current in its place."""
+    former = current_version(store, kind, name_of(version))
+    current = current_version(tx, kind, name_of(version))
+    if current is None or current.id != version.id:
+        return None
+    return former if former is not None and former.id != version.id else None
+
+
+def _of_older_value(store: Store, tx: Transaction, kind: str, version: File, replaced: set[str]) -> Iterator[Finding]:
+    """Warn if `version` is older than one that it replaces, or is new and has the value of a removed one."""
+    plain, name = name_of(version), full_name(version)
+    stored = table_of(store, kind).by_name(name)
+    if stored is None:
+        if isinstance(version, Secret) and was_removed(tx, version):
             yield Finding(f"secret {plain} goes back to an older value: {name} has that of a removed version")
-        newer = _newest(store, kind, plain, replaced)
-        if stored is not None and newer is not None and age_order(stored) < age_order(newer):
-            yield Finding(going_back(stored, newer))
+        return
+    newer = _newest(store, kind, plain, replaced)
+    if newer is not None and age_order(stored) < age_order(newer):
+        yield Finding(going_back(stored, newer))
 
 
 def _live_names(state: StackState, kind: str) -> set[str]:

@@ -78,17 +78,16 @@ def _update_service(tx: Transaction, op: Operation, change: StackChange, warn: C
         warn(dropped)
     # Undoing a `service update --force` that came after the plan would restart the tasks once more.
     spec.task.force_update = stored.spec.task.force_update
-    return services.update_service(
-        tx,
-        op,
-        stored.id,
-        spec,
-        goes_back=change.goes_back,
-        # Only the undoing of drift goes back field by field, and that rejects no image.
-        leaves_digest=change.goes_back and not change.HasField("fields"),
-        has_run=change.has_run,
-        may_become_job=True,
-    )
+    return services.update_service(tx, op, stored.id, spec, origin=_origin_of(change))
+
+
+def _origin_of(change: StackChange) -> services.Origin:
+    if not change.goes_back:
+        return services.Origin.FILES
+    # Only the undoing of drift goes back field by field.
+    if change.HasField("fields"):
+        return services.Origin.RUNNING_COMMIT
+    return services.Origin.COMPLETED_REVISION if change.has_run else services.Origin.REVISION
 
 
 def _with_later_changes(tx: Transaction, change: StackChange, stored: Service) -> ServiceSpec:

@@ -37,7 +37,7 @@ async def go_back(web: Releases, how: str, number: int) -> None:
         await web.do(services.roll_back_service, web.id, number)
     else:
         spec = web.world.store.histories.get(web.id).revisions[number - 1].spec
-        await web.do(partial(services.update_service, goes_back=True), web.id, spec)
+        await web.do(partial(services.update_service, origin=services.Origin.REVISION), web.id, spec)
 
 
 @pytest.mark.parametrize("how", ["service", "stack"])
