@@ -41,4 +41,6 @@ def failure_of(error: FlotaError | grpc.RpcError) -> HttpFailure:
         return HttpFailure(500, f"{_OUT_OF_SEQUENCE} ({text.partition(': ')[2] or text})")
     if typed.reason in (Reason.NOT_A_MANAGER, Reason.WRONG_SWARM_STATE):
         return HttpFailure(503, text)
+    if typed.reason is Reason.REQUEST_TOO_LARGE:
+        return HttpFailure(400, text)
     return HttpFailure(_STATUS.get(typed.code, 500), text)

@@ -38,6 +38,7 @@ from flota.rpc.idempotency import IDEMPOTENCY_KEY, set_idempotency_key
 from flota.rpc.staleness import CONSISTENCY_KEY, NEVER_STALE, begin_answer, stale_metadata
 from flota.rpc.trailers import trailers_of
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.error_reasons import Reason
 from flota.v1.error_texts import shortened
 from flota.v1.ids import new_id
 
@@ -145,7 +146,8 @@ def guarded(
         remote = LARGEST_TAKEN if method.path in _LARGE_CALLS else _LARGEST_OF.get(method.service, _LARGEST)
         most = MAX_MESSAGE_BYTES if local else remote
         if len(request) > most:
-            raise ResourceExhausted(f"the request has {len(request)} bytes: {most} are allowed")
+            message = f"the request has {len(request)} bytes: {most} are allowed"
+            raise ResourceExhausted(message, reason=Reason.REQUEST_TOO_LARGE)
         try:
             return handler.request_deserializer(request)
         except DecodeError:

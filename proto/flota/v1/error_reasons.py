@@ -46,6 +46,7 @@ class Reason(StrEnum):
     LAST_MANAGER = "last-manager"
     INVALID_TOKEN = "invalid-token"
     NO_COMMAND = "no-command"
+    REQUEST_TOO_LARGE = "request-too-large"
     OTHER_STACK = "other-stack"
     ROLE_NEEDED = "role-needed"
 

@@ -10,7 +10,15 @@ from flota.docker_api.failures import failure_of
 from flota.docker_api.filters import Filters
 from flota.docker_api.streams import STDERR, frame
 from flota.docker_api.translation.events import event_of, events_of
-from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfSequence, Unavailable
+from flota.rpc.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    OutOfSequence,
+    ResourceExhausted,
+    Unavailable,
+)
 from flota.specs.docker_api import filters
 from flota.specs.docker_api.values import parse_time
 from flota.v1.containers_pb2 import ContainerEvent
@@ -62,6 +70,8 @@ def test_filters_match_as_in_docker() -> None:
         (FailedPrecondition("in use"), 400, "in use"),
         (OutOfSequence("update out of sequence: service web is at 3"), 500, "desc = update out of sequence"),
         (FailedPrecondition('Use "flota swarm init"', reason=Reason.NOT_A_MANAGER), 503, '"docker swarm init"'),
+        (ResourceExhausted("too large", reason=Reason.REQUEST_TOO_LARGE), 400, "too large"),
+        (ResourceExhausted("the disk is full"), 500, "the disk is full"),
     ],
 )
 def test_errors_map_to_dockers_http_statuses(error: Exception, status: int, words: str) -> None:
