@@ -13,16 +13,16 @@ from flota.manager.ca.certificates import NODE_LIFE, Signer, create_request, cre
 from flota.manager.ca.external_root import given_root
 from flota.manager.ca.join import IssuedIdentity
 from flota.manager.store import Transaction
+from flota.model.features import LEVEL
+from flota.model.ids import new_id
+from flota.model.networks.address_ranges import Range, parsed
+from flota.model.networks.network_options import DEFAULT_NETWORK, apply_default
 from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.auth.unlock_keys import new_unlock_key
 from flota.specs.networks.small_mtu import keep_ipv6
 from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, Pools, overlap, spare_range
 from flota.specs.reboots import is_pending
-from flota.v1.address_ranges import Range, parsed
-from flota.v1.features import LEVEL
-from flota.v1.ids import new_id
 from flota.v1.local_pb2 import InitRequest
-from flota.v1.network_options import DEFAULT_NETWORK, apply_default
 from flota.v1.objects_pb2 import Certificate, Cluster, Network, Node
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.specs_pb2 import CaConfig, ClusterSpec

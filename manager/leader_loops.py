@@ -9,6 +9,7 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
+from flota.manager.alerts.loop import Deliveries, Notifications
 from flota.manager.allocator.loop import Allocator
 from flota.manager.ca.rotation import RootRotator
 from flota.manager.clock import Clock
@@ -16,7 +17,6 @@ from flota.manager.control.servicer import Control
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.features import Features
 from flota.manager.controllers.image_updates import FollowedImages
-from flota.manager.controllers.notifications.loop import Deliveries, Notifications
 from flota.manager.controllers.prefetching import Prefetcher, prefetch_images
 from flota.manager.controllers.reboots.loop import Reboots, call_node
 from flota.manager.controllers.roles import RoleManager
@@ -25,6 +25,7 @@ from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.dispatcher.images.replicator import ImageReplicator
+from flota.manager.homes.preflight.bind_sources import CheckTask
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.nodecalls.registry import WorkerRegistry, keep_image
 from flota.manager.operations import Operations
@@ -46,7 +47,6 @@ from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
 from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.manager.volumes.backups.search import BackupSearches
-from flota.manager.volumes.preflight.bind_sources import CheckTask
 from flota.manager.volumes.tracking.bind_tracker import BindTracker
 from flota.manager.volumes.tracking.home_tracker import Homes
 from flota.specs.recovery import is_isolated, is_restoring

@@ -1,12 +1,12 @@
 """Derived fields that the managers set on a task when they store its new status. Pure."""
 
+from flota.model.networks.listening_ports import has_open_target
+from flota.model.task_states import is_terminal, is_unhealthy
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports
 from flota.specs.rollout.monitoring import launched_at, stopped_at
 from flota.specs.status_phrases import download_progress
-from flota.v1.listening_ports import has_open_target
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_terminal, is_unhealthy
 from flota.v1.types_pb2 import TaskState
 
 

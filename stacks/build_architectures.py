@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from flota.model.platforms import architecture_of, normal_architecture, platform_fits
 from flota.specs.constraints import placement_selects
 from flota.specs.dockerfile.stages import context_name
 from flota.specs.services.task_images import images_on
@@ -12,7 +13,6 @@ from flota.stacks.build_order import prerequisites, providers
 from flota.stacks.model import Stack
 from flota.stacks.translation.builds import Build
 from flota.v1.objects_pb2 import Node
-from flota.v1.platforms import architecture_of, normal_architecture, platform_fits
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState, Placement
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from flota.model.error_reasons import Reason
 from flota.specs.rollout.slots import GOALS, Goal
 from flota.stacks.fingerprint import LABEL, fingerprint
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState, storable
 from flota.stacks.plan import DeployPlan, Step
 from flota.stacks.records import MAX_BYTES, pack, unpack, without_credentials
 from flota.stacks.versions import is_generated
-from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import FieldPaths, StackChange, StackEvent, StackRevision

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.model.image_references import ImageReference
 from flota.specs.services.hooks import HOOKS
 from flota.specs.versions import current, family, full_name
 from flota.stacks.compose.files import without_files
@@ -24,7 +25,6 @@ from flota.stacks.model import Stack, StackState
 from flota.stacks.source import HIDDEN, source_of
 from flota.stacks.translation.names import IMAGE, check_stack_name, scoped
 from flota.stacks.translation.stack import translate
-from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StackSource
 

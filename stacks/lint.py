@@ -10,11 +10,11 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from flota.model.image_references import ImageReference
 from flota.specs.services.secret_variables import secrets_in
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Items, Map, SourceLocation, WrittenInt, key_path, text_of
 from flota.stacks.errors import one_line
-from flota.v1.image_references import ImageReference
 
 Rule = Callable[[Map], Iterator[tuple[SourceLocation, str]]]
 

@@ -7,12 +7,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
+from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.specs.image_ownership import files_repository
 from flota.v1.following_pb2 import DeployedStorage
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import DATA_FOLDER
 
 _DOTS = r"^(\.\.?/)+"
 

@@ -14,6 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
 
+from flota.model.networks.port_ranges import first_ports
+from flota.model.routes.reverse_proxy import PURPOSE
 from flota.specs.defaults import with_defaults
 from flota.specs.ownership import SHARED, TAKEN_OVER
 from flota.specs.schedules import asks_for_runs
@@ -61,8 +63,6 @@ from flota.stacks.versions import (
     with_versions,
 )
 from flota.v1.objects_pb2 import Config, Secret, Service
-from flota.v1.port_ranges import first_ports
-from flota.v1.reverse_proxy import PURPOSE
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackPlan, StoredRevision
 from flota.v1.types_pb2 import Annotations, EndpointSpec

@@ -1,6 +1,6 @@
 """A stack's revisions and deploy lock, and the configs in which a client stores them for a large stack. Pure.
 
-These configs have the stack's label and the label of flota.v1.stack_records.
+These configs have the stack's label and the label of flota.model.stack_records.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from flota.model.stack_records import RECORD
 from flota.specs.versions import KINDS, File, current, family, full_name, name_of, named_by
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.names import NAMESPACE
@@ -22,7 +23,6 @@ from flota.stacks.versions import is_generated
 from flota.v1.objects_pb2 import Config
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
-from flota.v1.stack_records import RECORD
 
 REVISION, TURN = "revision", "turn"
 # The label with a revision's outcome: "converged", or the reason why it did not converge.

@@ -6,6 +6,7 @@ The values of environment variables and of ordinary secrets are no effect, so th
 import copy
 from collections.abc import Collection, Iterator
 
+from flota.model.routes.reverse_proxy import PURPOSE
 from flota.specs.ownership import BACKUP_SECRET
 from flota.specs.services.hooks import HOOKS
 from flota.specs.versions import name_fields
@@ -14,7 +15,6 @@ from flota.stacks.model import Stack
 from flota.stacks.pruning import entry
 from flota.stacks.versions import FROM_VARIABLE
 from flota.v1.following_pb2 import VariableEffects
-from flota.v1.reverse_proxy import PURPOSE
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import Mount
 

@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, settings, strategies
 from hypothesis.internal.conjecture import providers
 
 from flota.manager.raft import disk_reserve
-from flota.v1.enums import settle_enums
+from flota.model.enums import settle_enums
 from tests import needs, suites
 from tests.examples import EXPLORED
 from tests.runner import hangs, summary

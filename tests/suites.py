@@ -19,6 +19,7 @@ CLUSTER_FOLDERS = ("tests/cluster", "tests/released")
 CORE_FOLDERS = (
     "tests/unit/manager/raft",
     "tests/unit/manager/store",
+    "tests/unit/manager/eligibility",
     "tests/unit/manager/scheduler",
     "tests/unit/manager/orchestrator",
     "tests/unit/worker/tasks",

@@ -13,11 +13,11 @@ from contextlib import AsyncExitStack
 
 from google.protobuf import json_format
 
-from flota.base import child, memory_budgets
 from flota.base.background import cancel, lasting
 from flota.base.logging import configure
-from flota.base.own_memory import disable_core_dumps
-from flota.base.unused_memory import give_back_memory
+from flota.base.processes import child, memory_budgets
+from flota.base.processes.own_memory import disable_core_dumps
+from flota.base.processes.unused_memory import give_back_memory
 from flota.overlay import OverlayError
 from flota.rpc.errors import FlotaError
 from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop

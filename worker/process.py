@@ -18,8 +18,10 @@ from typing import Any
 
 import structlog
 
-from flota.base import conditions, memory_budgets
+from flota.base import conditions
 from flota.base.background import cancel, essential, lasting
+from flota.base.processes import memory_budgets
+from flota.model.task_states import task_name
 from flota.overlay import Network
 from flota.overlay.dns.standby_launcher import StandbyLauncher
 from flota.overlay.kernel.node_ranges import read_ranges
@@ -51,7 +53,6 @@ from flota.v1.local_pb2 import (
 from flota.v1.local_pb2_grpc import AgentServicer, add_AgentServicer_to_server
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import WorkerConfig
-from flota.v1.task_states import task_name
 from flota.v1.tasks_pb2_grpc import add_TasksServicer_to_server
 from flota.v1.types_pb2 import TaskStatus
 from flota.v1.volume_data_pb2_grpc import add_VolumeDataServicer_to_server
@@ -64,15 +65,17 @@ from flota.worker.calls.reboots import RebootServicer
 from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.calls.tasks import TaskServicer
 from flota.worker.calls.upgrades import UpgradeServicer
-from flota.worker.cluster_components import ClusterComponents
-from flota.worker.container_metrics import ContainerMetrics, Observer
+from flota.worker.cluster.cluster_components import ClusterComponents
+from flota.worker.cluster.handover import TIMEOUT, Handover
+from flota.worker.cluster.saved_networks import SavedNetworks
 from flota.worker.disk.guard import DiskGuard
 from flota.worker.disk.spare_space import SpareSpace
 from flota.worker.disk.usage_scan import Survey
 from flota.worker.engine_events import RecordEvent
-from flota.worker.engine_metrics import EngineMetrics
-from flota.worker.handover import TIMEOUT, Handover
-from flota.worker.host_checks import HostChecks
+from flota.worker.host.container_metrics import ContainerMetrics, Observer
+from flota.worker.host.engine_metrics import EngineMetrics
+from flota.worker.host.host_checks import HostChecks
+from flota.worker.host.memory import MemoryGuard
 from flota.worker.images.calls import ImageCalls
 from flota.worker.images.garbage_collection import needs_unknown, no_needs
 from flota.worker.images.gc_policy import Rules
@@ -82,12 +85,10 @@ from flota.worker.logs.archive import Archive
 from flota.worker.logs.calls import LogCalls
 from flota.worker.logs.changes import Changes
 from flota.worker.logs.retention import Origin
-from flota.worker.memory import MemoryGuard
 from flota.worker.restore_tests.calls import RestoreTestServicer
 from flota.worker.runtime.container import Phase
 from flota.worker.runtime.helper_groups import HelperGroups
 from flota.worker.runtime.runtime import Runtime
-from flota.worker.saved_networks import SavedNetworks
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.standalone.calls import ContainerCalls
 from flota.worker.standalone.container_index import ContainerIndex

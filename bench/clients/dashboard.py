@@ -18,7 +18,7 @@ from flota.dashboard.periods import recent
 from flota.dashboard.problems import ProblemList
 from flota.dashboard.rights import Rights
 from flota.dashboard.view_models import Views
-from flota.v1.enums import settle_enums
+from flota.model.enums import settle_enums
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState
 

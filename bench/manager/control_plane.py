@@ -47,7 +47,7 @@ import grpc.aio
 
 from bench.manager.dispatcher import AT_ONCE, CONNECTIONS, Worker
 from flota.base import logging
-from flota.base.own_memory import shorten_garbage_collection
+from flota.base.processes.own_memory import shorten_garbage_collection
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.clock import SteadyClock
 from flota.manager.dispatcher import Dispatcher
@@ -56,6 +56,8 @@ from flota.manager.raft.node import RaftNode
 from flota.manager.raft.transport import RaftTransport
 from flota.manager.store import Store, Transaction
 from flota.manager.store.schema import StoreObject
+from flota.model.enums import settle_enums
+from flota.model.ids import new_id
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
@@ -65,8 +67,6 @@ from flota.rpc.servers import node_server
 from flota.specs.defaults import with_defaults
 from flota.v1.dispatcher_pb2 import AssignmentsMessage
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub, add_DispatcherServicer_to_server
-from flota.v1.enums import settle_enums
-from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Cluster, Node, NodeDescription, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeRole, NodeState, TaskState, TunnelKey

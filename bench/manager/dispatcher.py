@@ -39,6 +39,7 @@ from flota.manager.clock import SteadyClock
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.store.schema import StoreObject
+from flota.model.enums import settle_enums
 from flota.rpc.auth.callers import Caller, Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.calls import reply
@@ -57,7 +58,6 @@ from flota.v1.dispatcher_pb2 import (
     WorkerReport,
 )
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub, add_DispatcherServicer_to_server
-from flota.v1.enums import settle_enums
 from flota.v1.objects_pb2 import Cluster, Network, Node, NodeDescription, Task
 from flota.v1.types_pb2 import NodeRole, TaskState, TaskStatus
 from flota.worker.agent.reports import ReportStream

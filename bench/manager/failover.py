@@ -99,7 +99,7 @@ class Roaming(Agent):
             await asyncio.sleep(self._rng.uniform(_PAUSE / 2, _PAUSE))
 
     async def _until_unanswered(self) -> None:
-        await asyncio.wait({self._answers})
+        await asyncio.wait({self.answers})
         raise TimeoutError("the stream of reports has ended")
 
     async def _tell(self) -> None:

@@ -34,10 +34,10 @@ from flota.client.session import Session, connect
 from flota.client.stacks import actions
 from flota.client.stacks.reporting import Options
 from flota.lab import Lab
+from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.translation.stack import translate
 from flota.v1.control_pb2 import CreateSecretRequest, RemoveSecretRequest
-from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE
 from tests.certificates import certificate_for
 
 GOAL = 1.5

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import uvloop
 
 from bench.raft.store_objects import node, service, task
-from flota.base.own_memory import shorten_garbage_collection
+from flota.base.processes.own_memory import shorten_garbage_collection
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.v1.objects_pb2 import Task
 from flota.v1.store_pb2 import Object, StoreAction, StoreTransaction

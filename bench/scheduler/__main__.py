@@ -27,8 +27,8 @@ import time
 from collections.abc import Callable, Iterable
 from random import Random
 
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.nodes import NodeSet
 from flota.manager.scheduler.placement import Group, Placement
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState

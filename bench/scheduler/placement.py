@@ -41,8 +41,8 @@ from bench.scheduler.placement_history import (
 )
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.reboots.loop import Reboots
+from flota.manager.eligibility.failures import FAILURES_COUNT_FOR
 from flota.manager.operations.lookup import find
-from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.store import Transaction
 from flota.simulation.cluster import SimulatedCluster
 from flota.simulation.virtual_time import run

@@ -33,7 +33,7 @@ from bench.processor import lab_seconds
 from bench.swarm import note
 from bench.worker import volumes
 from bench.workload import Rows
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.lab import Lab, busybox
 from flota.manager.clock import seconds
 from tests.cluster.swarm import LabSwarm

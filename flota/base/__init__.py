@@ -1,7 +1,6 @@
-"""flota.base: helpers that more than one process uses, and that import no other package but flota.v1.
+"""flota.base: general helpers that more than one process uses. They know nothing of services, tasks or nodes.
 
-Most are general: background tasks, threads, child processes, logging, stored files, metrics and bulk traffic. Some
-serve one feature in two processes: restic, git, Debian's packages and the take-over's journal.
+The modules here serve an event loop: background tasks, threads, waits, time and logging. The folders have the rest.
 """
 
 import os

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from flota.base import programs
+from flota.base.processes import programs
 
 # _TIMEOUT is in seconds. Only the last _MAX_ERRORS bytes of rm's errors are kept: it prints a line per undeleted file.
 _TIMEOUT, _MAX_ERRORS = 300.0, 500

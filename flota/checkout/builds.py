@@ -25,6 +25,7 @@ from flota.client.stacks.building import (
     use_images,
 )
 from flota.client.stacks.shipping import ship, use_shipped
+from flota.model.platforms import architecture_in, normal_architecture
 from flota.specs.image_ownership import namespace_of
 from flota.stacks.build_architectures import Swarm
 from flota.stacks.build_order import prerequisites
@@ -34,7 +35,6 @@ from flota.stacks.translation.builds import Build
 from flota.stacks.translation.names import IMAGE
 from flota.stacks.translation.ordering import in_order
 from flota.v1.following_pb2 import ReadCommitRequest
-from flota.v1.platforms import architecture_in, normal_architecture
 
 # The name of the variable and build argument that hold the commit id.
 COMMIT = "FLOTA_COMMIT"

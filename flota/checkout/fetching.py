@@ -11,8 +11,8 @@ import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from flota.base.git import GitError, Remote
 from flota.checkout.ignored_data import data_patterns
+from flota.integrations.git import GitError, Remote
 from flota.stacks.errors import ComposeError
 from flota.stacks.project_files import MAX_BYTES, MAX_FILES
 

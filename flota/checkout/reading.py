@@ -12,7 +12,6 @@ from pathlib import Path
 
 import grpc
 
-from flota.base.git import GitError, Remote, fault_of
 from flota.checkout.builds import COMMIT, build_all, supplied_builds
 from flota.checkout.exposed_values import exposed_values
 from flota.checkout.fetching import Checkout
@@ -21,6 +20,9 @@ from flota.checkout.reached_services import marking, remove_marked
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
 from flota.client.session import Session
+from flota.integrations.git import GitError, Remote, fault_of
+from flota.model.error_reasons import Reason
+from flota.model.text_files import decoded
 from flota.rpc.errors import reason_of
 from flota.specs.findings import Finding
 from flota.stacks import sops
@@ -37,10 +39,8 @@ from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import Stack
 from flota.stacks.translation.relative_mounts import translate_with_files
 from flota.stacks.variable_effects import effects_of
-from flota.v1.error_reasons import Reason
 from flota.v1.following_pb2 import ENV_FILE_VALUES_COMMITTED, ReadCommitRequest, ReadCommitResponse
 from flota.v1.releases_pb2 import SOURCE_FAULT_DISK_FULL
-from flota.v1.text_files import decoded
 from flota.v1.types_pb2 import Mount
 
 # Transient errors, which the commit did not cause.

@@ -11,12 +11,12 @@ from flota.cli.output.screen import echo
 from flota.client.building import Options, build
 from flota.client.stacks.building import check_architecture, dockerfile_of, run_builds, text_of, use_images
 from flota.client.stacks.inventory import services_of
+from flota.model.image_references import ImageReference
+from flota.model.platforms import architecture_in, is_mixed, normal_architecture
 from flota.stacks.build_architectures import Swarm
 from flota.stacks.errors import ComposeError
 from flota.v1.control_pb2 import ListNodesRequest
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import AgentStatusRequest
-from flota.v1.platforms import architecture_in, is_mixed, normal_architecture
 
 if TYPE_CHECKING:
     from flota.cli.session import Session

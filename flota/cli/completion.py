@@ -31,8 +31,8 @@ def _named(*kinds: str) -> Callable[[Session], Awaitable[Iterable[str]]]:
 
 
 async def _tasks(session: Session) -> Iterable[str]:
+    from flota.model.task_states import slot_name
     from flota.v1.control_pb2 import ListFilters, ListTasksRequest
-    from flota.v1.task_states import slot_name
     from flota.v1.types_pb2 import TaskState
 
     running = TaskState.TASK_STATE_RUNNING

@@ -12,14 +12,14 @@ from io import BytesIO
 from itertools import accumulate
 from pathlib import Path
 
-from flota.base.fingerprints import CAPABILITY, FINGERPRINT_BYTES, capability_of, fingerprint
+from flota.base.files.fingerprints import CAPABILITY, FINGERPRINT_BYTES, capability_of, fingerprint
 from flota.client.context_selection import Selection
 from flota.client.errors import ClientError
 from flota.client.files import read_file
+from flota.model.text_files import NOT_TEXT, decoded
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
 from flota.v1.local_pb2 import BuildImageRequest
-from flota.v1.text_files import NOT_TEXT, decoded
 
 _PART = 1 << 20
 _File = BuildImageRequest.UnchangedFiles.File

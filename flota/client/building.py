@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 from flota.client.build_context import Unchanged, tar_of
 from flota.client.errors import ClientError
+from flota.model.text_files import decoded
 from flota.rpc.uploads import exchange
 from flota.specs.dockerfile.parser import LARGEST, DockerfileError, parse
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
 from flota.v1.local_pb2 import BuildImageRequest, BuildQuestion, Image
-from flota.v1.text_files import decoded
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -115,7 +115,7 @@ async def build(
 
 def images_used(dockerfile: bytes, options: Options) -> list[str]:
     """Return the images that a build reads, except images named by ONBUILD instructions of its base images."""
-    from flota.v1.platforms import architecture_in, normal_architecture
+    from flota.model.platforms import architecture_in, normal_architecture
 
     names = [
         value.removeprefix(IMAGE_CONTEXT) for value in options.contexts.values() if value.startswith(IMAGE_CONTEXT)
@@ -176,7 +176,7 @@ def _found(directory: Path, path: Path) -> tuple[str, bytes]:
 def _credentials(dockerfile: bytes, options: Options, warn: Callable[[str], None]) -> dict[str, str]:
     """Credentials from `flota login` or `docker login` for the registries of the images that the Dockerfile names."""
     from flota.client.registry_auth import credentials_for
-    from flota.v1.image_references import ImageReference
+    from flota.model.image_references import ImageReference
 
     found = {}
     for name in images_used(dockerfile, options):

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 
-from flota.base import programs
 from flota.base.background import TaskGroup
+from flota.base.processes import programs
 from flota.client import private_socket
 from flota.client.ssh import ssh_command
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from grpc.aio import AioRpcError
 
     from flota.client.session import Session
-    from flota.v1.image_references import ImageReference
+    from flota.model.image_references import ImageReference
     from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
     from flota.v1.objects_pb2 import Service
     from flota.v1.specs_pb2 import ImageVariant, ServiceSpec
@@ -215,7 +215,7 @@ async def _look_up(session: Session, image: str, services: Sequence[str]) -> _Pi
     import grpc
 
     from flota.client.registry_auth import credentials_for
-    from flota.v1.image_references import ImageReference
+    from flota.model.image_references import ImageReference
     from flota.v1.local_pb2 import ResolveImageRequest
 
     try:
@@ -246,7 +246,7 @@ async def _resolve_for(session: Session, request: ResolveImageRequest, services:
     """Resolve with the request's login. If the registry denies that, let the leader use the services' logins."""
     import grpc
 
-    from flota.v1.image_references import ImageReference
+    from flota.model.image_references import ImageReference
     from flota.v1.local_pb2 import ResolveImageRequest
 
     denials = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.NOT_FOUND

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     # `flota --help` imports this module, and must not load flota.v1.
-    from flota.v1.error_reasons import Reason
+    from flota.model.error_reasons import Reason
 
 
 class Multiline(str):
@@ -51,7 +51,7 @@ def reason_and_names(line: str) -> tuple[Reason | None, Mapping[str, str]]:
 
 def not_found(kind: str, name: str, remark: str, text: str = "") -> str:
     """Return the message for a missing object. A `remark`, such as a similar name, takes the place of a next step."""
-    from flota.v1.error_reasons import Reason
+    from flota.model.error_reasons import Reason
 
     text = text or f"no such {kind}: {name}"
     return text + remark if remark else error_line(text, Reason.NOT_FOUND, {"kind": kind, "name": name})

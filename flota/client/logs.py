@@ -11,12 +11,12 @@ from flota.base.wall_time import wall_time_ns
 from flota.client.errors import status_of
 from flota.client.reconnect import fail_over
 from flota.client.session import Session
+from flota.model.plain_text import plain
 from flota.rpc.resuming import resumed
 from flota.specs.log_cursor import LogCursor
 from flota.specs.ownership import STACK
 from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, SubscribeLogsMessage, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Service
-from flota.v1.plain_text import plain
 
 # An incomplete line is emitted once it reaches this length.
 _MAX_LINE = 1 << 20

@@ -33,7 +33,7 @@ async def names_of(session: Session, kind: str) -> list[str]:
         case "secret":
             return [one.spec.annotations.name for one in (await control.ListSecrets(pb.ListSecretsRequest())).secrets]
         case "config":
-            from flota.v1.stack_records import is_record
+            from flota.model.stack_records import is_record
 
             configs = (await control.ListConfigs(pb.ListConfigsRequest())).configs
             return [one.spec.annotations.name for one in configs if not is_record(one)]
@@ -69,7 +69,7 @@ async def no_such_stack(session: Session, name: str) -> Missing:
 
 async def explained(session: Session, error: BaseException) -> ClientError:
     """Convert a gRPC error to a ClientError. A not-found error gets a "did you mean" suggestion."""
-    from flota.v1.error_reasons import Reason
+    from flota.model.error_reasons import Reason
 
     failure = session.failure(error)
     reason, names = reason_and_names(failure.line)

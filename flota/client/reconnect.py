@@ -23,8 +23,8 @@ def is_manager_lost(session: Session, error: BaseException) -> bool:
 
     A demoted node refuses calls just before its manager stops, which is what makes an SSH tunnel fail over.
     """
+    from flota.model.error_reasons import Reason
     from flota.rpc.errors import reason_of
-    from flota.v1.error_reasons import Reason
 
     return is_stream_lost(error) or (reason_of(error) is Reason.NOT_A_MANAGER and not session.one_node)
 

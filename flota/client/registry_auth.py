@@ -15,10 +15,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.client.errors import ClientError
 from flota.client.files import read_file
-from flota.v1.text_files import NOT_TEXT, decoded
+from flota.model.text_files import NOT_TEXT, decoded
 
 _HUB = "https://index.docker.io/v1/"
 _VARIABLE = "DOCKER_AUTH_CONFIG"

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from flota.model.task_states import short_name, slot_name
 from flota.specs.defaults import mode_of
 from flota.specs.docker_api.values import word
 from flota.specs.services.service_tasks import awaits_restart
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import short_name, slot_name
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import PortConfig
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import grpc.aio
 
-from flota.base import child
 from flota.base.logging import configure
+from flota.base.processes import child
 from flota.client.errors import ClientError
 from flota.client.session import Session
 from flota.dashboard.listening import serve_users

@@ -15,10 +15,10 @@ from flota.client.formatting import seconds_of
 from flota.client.site_certificates import certificate_for
 from flota.dashboard.cluster import Watched
 from flota.dashboard.tones import tone_of
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME, place_of
 from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
 from flota.v1.objects_pb2 import Service
 from flota.v1.problems_pb2 import Problem
-from flota.v1.reverse_proxy import BY_SERVER_NAME, place_of
 from flota.v1.routes_pb2 import HttpRoute
 
 # Pages share one route listing for this many seconds, because the leader resolves all routes for each listing.

@@ -25,14 +25,14 @@ from flota.dashboard import services
 from flota.dashboard.actions import done
 from flota.dashboard.authentication import PEOPLE
 from flota.dashboard.pages import CLUSTER, session_of, show
+from flota.model.image_references import ImageReference
+from flota.model.stack_records import RECORD
 from flota.rpc.forward import WEBHOOK_KEY
 from flota.specs.dashboard import host_of
 from flota.specs.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
 from flota.v1.control_pb2 import CreateConfigRequest, RemoveConfigRequest, UpdateServiceRequest
-from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ConfigSpec
-from flota.v1.stack_records import RECORD
 
 routes = web.RouteTableDef()
 

@@ -20,10 +20,10 @@ from flota.dashboard.authentication import PersonSession
 from flota.dashboard.cluster import Watched
 from flota.dashboard.pages import CLUSTER
 from flota.dashboard.serving import VISITORS, make_app
+from flota.model.routes.reverse_proxy import IS_CURRENT, MAX_HEADER_BYTES
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import MANAGER_NAME
 from flota.v1.local_pb2 import InfoRequest
-from flota.v1.reverse_proxy import IS_CURRENT, MAX_HEADER_BYTES
 
 if TYPE_CHECKING:
     from flota.client.session import Session

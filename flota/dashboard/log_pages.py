@@ -20,8 +20,8 @@ from flota.client.summaries import display_name
 from flota.dashboard import services
 from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, open_stream, segment, session_of, show, tell
 from flota.dashboard.periods import time_parameter
+from flota.model.task_states import slot_name
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogSelector, LogStream
-from flota.v1.task_states import slot_name
 
 routes = web.RouteTableDef()
 

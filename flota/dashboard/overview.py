@@ -18,10 +18,10 @@ from flota.dashboard.periods import period_of
 from flota.dashboard.problems import problem_list, visible_problems
 from flota.dashboard.usage_history import ALL
 from flota.dashboard.view_models import NodeView, ServiceView, urgent_first
+from flota.model.stack_records import is_record
+from flota.model.task_states import is_wanted
 from flota.specs.wording import brief
-from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import SwarmEvent
-from flota.v1.task_states import is_wanted
 
 routes = web.RouteTableDef()
 

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from flota.dashboard.cluster import Watched
 from flota.dashboard.pages import segment
 from flota.dashboard.rights import Rights
+from flota.model.task_states import is_wanted
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 from flota.v1.problems_pb2 import Problem
-from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import NodeState
 
 _MAX_NAMED_VOLUMES = 10

@@ -14,14 +14,14 @@ from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, browser_session_of, session_of, show
 from flota.dashboard.problems import problems_of
 from flota.dashboard.uses import Uses, UsesById
+from flota.model.routes.reverse_proxy import CERTIFICATE, PAGE, PURPOSE, USERS
+from flota.model.stack_records import is_record
 from flota.specs import versions
 from flota.specs.ownership import BACKUP_SECRET, SHARED
 from flota.specs.syntax.traefik import sections, traefik_labels
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.control_pb2 import GetConfigRequest, ListUsesResponse
 from flota.v1.objects_pb2 import Network, Service
-from flota.v1.reverse_proxy import CERTIFICATE, PAGE, PURPOSE, USERS
-from flota.v1.stack_records import is_record
 
 routes = web.RouteTableDef()
 

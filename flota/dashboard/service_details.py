@@ -12,12 +12,12 @@ from typing import NamedTuple
 from flota.client.formatting import seconds_of
 from flota.client.summaries import display_name
 from flota.dashboard.charts import size
+from flota.model.task_states import is_one_off, is_release
 from flota.specs.docker_api.values import word
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate, RequestCounts
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import is_one_off, is_release
 from flota.v1.types_pb2 import Mount, Resources, TaskState
 
 # Variables that are hidden until clicked: those with a sensitive name, or with a URL that contains a password.

@@ -32,6 +32,8 @@ from flota.dashboard.listing import Listing, Status
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
 from flota.dashboard.usage_history import Used
 from flota.dashboard.view_models import Cell, ServiceView, task_renamer, urgent_first
+from flota.model.stack_records import RECORD
+from flota.model.task_states import is_terminal, short_name
 from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.specs.sort_keys import creation_order
@@ -51,8 +53,6 @@ from flota.v1.control_pb2 import (
 from flota.v1.objects_pb2 import Config, Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.stack_records import RECORD
-from flota.v1.task_states import is_terminal, short_name
 
 routes = web.RouteTableDef()
 

@@ -18,7 +18,7 @@ import grpc
 from aiohttp import web
 
 from flota.base.background import lasting
-from flota.base.unused_memory import give_back_memory
+from flota.base.processes.unused_memory import give_back_memory
 from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
 from flota.client.formatting import capital
@@ -67,9 +67,9 @@ from flota.dashboard.rights import Rights
 from flota.dashboard.usage_history import Figures
 from flota.dashboard.view_models import Views
 from flota.dashboard.volume_sizes import SIZES, VolumeSizes
+from flota.model.enums import settle_enums
 from flota.specs.dashboard import host_of
 from flota.specs.syntax.units import format_size
-from flota.v1.enums import settle_enums
 from flota.v1.users_pb2 import GetCallerRequest
 
 if TYPE_CHECKING:

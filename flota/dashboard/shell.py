@@ -18,8 +18,8 @@ from flota.dashboard.periods import period_of
 from flota.dashboard.problems import problems_of
 from flota.dashboard.services import Editable
 from flota.dashboard.view_models import task_renamer
+from flota.model.task_states import is_terminal
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_terminal
 from flota.v1.tasks_pb2 import ExecRequest, ExecStart, TerminalSize
 from flota.v1.types_pb2 import TaskState
 

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, TypeVar
 from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
 from flota.dashboard.tones import RANKS, status_with
+from flota.model.routes.reverse_proxy import place_of
+from flota.model.task_states import is_one_off, is_presumed_lost, is_release, is_terminal
 from flota.specs.docker_api.values import word
 from flota.specs.rollout import updates
 from flota.specs.rollout.lifecycle import Phase, classify
@@ -24,9 +26,7 @@ from flota.specs.wording import brief
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.problems_pb2 import Problem
-from flota.v1.reverse_proxy import place_of
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import is_one_off, is_presumed_lost, is_release, is_terminal
 from flota.v1.types_pb2 import (
     NodeAvailability,
     NodePressure,

@@ -8,8 +8,8 @@ from __future__ import annotations
 import grpc
 import grpc.aio
 
+from flota.model.error_reasons import Reason
 from flota.rpc.errors import FlotaError, OutOfSequence, error_from
-from flota.v1.error_reasons import Reason
 
 _STATUS = {
     grpc.StatusCode.INVALID_ARGUMENT: 400,

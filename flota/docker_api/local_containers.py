@@ -18,6 +18,9 @@ from flota.docker_api.translation import container
 from flota.docker_api.translation.container import Local
 from flota.docker_api.translation.host_config import with_image
 from flota.docker_api.translation.machine import is_manager
+from flota.model.image_references import ImageReference
+from flota.model.networks.network_options import HOST, NONE, PREDEFINED
+from flota.model.task_states import task_name
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.specs.services.command_lines import without_command
 from flota.specs.services.task_names import BadTaskName, TaskResolver
@@ -30,7 +33,6 @@ from flota.v1.containers_pb2 import (
     WatchContainersRequest,
 )
 from flota.v1.control_pb2 import ListNetworksRequest
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import (
     InfoRequest,
     InspectImageRequest,
@@ -39,9 +41,7 @@ from flota.v1.local_pb2 import (
     ListLocalTasksRequest,
     LocalContainer,
 )
-from flota.v1.network_options import HOST, NONE, PREDEFINED
 from flota.v1.objects_pb2 import Network, Task
-from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import ContainerHealth
 
 

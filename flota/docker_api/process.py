@@ -15,9 +15,9 @@ import grpc.aio
 import structlog
 from aiohttp import web
 
-from flota.base import child
 from flota.base.background import lasting
-from flota.base.unused_memory import give_back_memory
+from flota.base.processes import child
+from flota.base.processes.unused_memory import give_back_memory
 from flota.docker_api.backend import Backend
 from flota.docker_api.certificates import SwarmCertificates, tls_context
 from flota.docker_api.endpoints.routes import ROUTES

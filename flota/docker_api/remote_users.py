@@ -18,6 +18,7 @@ import grpc.aio
 from aiohttp import web
 
 from flota.docker_api.backend import Backend
+from flota.model.ids import new_id
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU, Identity, Shown
 from flota.rpc.auth.rights import RECORDED
@@ -30,7 +31,6 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.containers_pb2 import CreateContainerRequest
-from flota.v1.ids import new_id
 from flota.v1.local_pb2 import InfoRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.users_pb2 import GetCallerRequest, HoldRightRequest, User, UserRole

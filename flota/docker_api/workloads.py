@@ -19,6 +19,7 @@ from aiohttp import web
 
 from flota.docker_api.backend import Backend
 from flota.docker_api.remote_users import NAMED_BY_START, subject_of
+from flota.model.ids import ID_LENGTH
 from flota.rpc.address_race import as_connected
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.rights import RECORDED_HERE
@@ -27,7 +28,6 @@ from flota.rpc.forward import WORKLOAD_KEY, wrapped
 from flota.v1.audit_pb2 import ReportCallRequest
 from flota.v1.audit_pb2_grpc import AuditStub
 from flota.v1.containers_pb2 import ListContainersRequest
-from flota.v1.ids import ID_LENGTH
 from flota.v1.local_pb2 import InfoRequest, ListLocalTasksRequest
 
 _log = structlog.get_logger("gateway")

@@ -12,7 +12,7 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.lab.errors import LabError
 
 REFERENCE = "busybox:latest"

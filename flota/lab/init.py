@@ -29,7 +29,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NoReturn
 
-from flota.base.own_memory import set_command_line
+from flota.base.processes.own_memory import set_command_line
 from flota.lab import cgroups, kernel, layout, unit_limits
 
 # The MACHINE argument that selects the launcher.

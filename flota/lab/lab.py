@@ -23,7 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.lab import busybox, cgroups, layout, machine, network, routers
 from flota.lab.errors import LabError, NoSuchLab
 from flota.lab.init import Boot

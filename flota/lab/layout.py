@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.lab import cgroups
 from flota.lab.errors import LabError
 from flota.lab.sites import Site, host_number, parse

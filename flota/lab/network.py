@@ -8,7 +8,7 @@ node's death, and nodes cannot distinguish them from a broken network.
 import ipaddress
 from collections.abc import Collection, Sequence
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.lab import layout
 from flota.lab.errors import LabError
 from flota.lab.sites import INTERNET, Site

@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.lab import machine
 
 _HANDOVER_TIMEOUT = 240.0

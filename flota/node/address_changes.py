@@ -15,12 +15,12 @@ from contextlib import suppress
 
 import structlog
 
+from flota.model.networks.node_addresses import ORIGINAL_WITHIN
+from flota.model.networks.node_reach import is_hidden
 from flota.node import addresses, clone
 from flota.node.node import Move, Node
 from flota.node.process import ChildFailed
 from flota.v1.local_pb2 import InfoResponse
-from flota.v1.node_addresses import ORIGINAL_WITHIN
-from flota.v1.node_reach import is_hidden
 from flota.v1.process_pb2 import NodeRecord
 
 _log = structlog.get_logger("node")

@@ -18,10 +18,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from flota.base import programs
+from flota.base.processes import programs
+from flota.model.networks.node_ports import LOCAL_MANAGER_HOST
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.local_pb2 import InitRequest, JoinRequest, RestoreRequest
-from flota.v1.node_ports import LOCAL_MANAGER_HOST
 from flota.v1.process_pb2 import NodeRecord
 
 DEFAULT_PORT = 2377

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from flota.base.path_checks import exists
+from flota.base.files.path_checks import exists
 from flota.manager.raft.encryption import KEYS, KeyRing
 from flota.v1.local_pb2 import ManagerReport
 

@@ -15,8 +15,8 @@ import structlog
 
 from flota.base.background import TaskGroup, Watch, lasting
 from flota.base.logging import configure
-from flota.base.own_memory import disable_core_dumps
-from flota.base.unused_memory import give_back_memory
+from flota.base.processes.own_memory import disable_core_dumps
+from flota.base.processes.unused_memory import give_back_memory
 from flota.node.address_changes import AddressWatch
 from flota.node.cluster_sync import ClusterSync
 from flota.node.conditions import forward_conditions

@@ -13,7 +13,7 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import RETRY_TTL, Code
-from flota.base.socket_files import root_only, share
+from flota.base.files.socket_files import root_only, share
 from flota.node.paths import CannotStart
 from flota.node.process import ChildFailed, ChildProcess
 

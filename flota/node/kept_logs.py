@@ -17,8 +17,8 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.path_checks import exists, is_dir
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.path_checks import exists, is_dir
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.storage import Storage
 

@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 import structlog
 
+from flota.model.error_reasons import Reason
 from flota.node import record as records
 from flota.node.node import Node
 from flota.node.rejoin import worker_status
@@ -22,7 +23,6 @@ from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable, error_from
 from flota.v1.control_pb2 import GetNodeRequest, ListNodesRequest, UpdateNodeRequest
 from flota.v1.control_pb2_grpc import ControlStub
-from flota.v1.error_reasons import Reason
 from flota.v1.local_pb2 import ListLocalTasksRequest, RemoveAllTasksRequest
 from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.objects_pb2 import ManagerStatus

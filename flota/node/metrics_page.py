@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 
 import flota.manager
 import flota.worker
-from flota.base.exposition import WrittenFamily
+from flota.base.metrics.exposition import WrittenFamily
 from flota.manager.clock import SteadyClock
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
@@ -27,8 +27,8 @@ from flota.reverse_proxy.metrics import ProxyMetrics
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import TaskStatus
-from flota.worker.container_metrics import ContainerMetrics, Running, labels_of
-from flota.worker.engine_metrics import EngineMetrics
+from flota.worker.host.container_metrics import ContainerMetrics, Running, labels_of
+from flota.worker.host.engine_metrics import EngineMetrics
 from flota.worker.metrics import TaskStates
 
 _INTRODUCTION = """# Metrics

@@ -18,14 +18,16 @@ from typing import Any
 import structlog
 
 from flota.base import deep_trees
-from flota.base.durable_files import sync_directory
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import sync_directory
+from flota.base.files.path_checks import exists
 from flota.base.wall_time import wall_time
 from flota.manager.ca.join import IssuedIdentity
 from flota.manager.ca.self_renewal import sign_for_itself
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 from flota.manager.raft.storage import Storage
+from flota.model import clones
+from flota.model.error_reasons import Reason
 from flota.node import addresses, certificate, child_config, clone, kept_logs
 from flota.node import record as records
 from flota.node.autolock import LOCKED, Keys, is_sealed
@@ -38,9 +40,7 @@ from flota.node.process import ChildFailed, Launch, execute, program, until_pred
 from flota.node.supervisor import Child
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.v1 import clones
 from flota.v1.dispatcher_pb2 import SessionMessage
-from flota.v1.error_reasons import Reason
 from flota.v1.local_pb2 import ManagerReport
 from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
 from flota.v1.types_pb2 import NodeRole

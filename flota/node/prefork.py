@@ -22,12 +22,12 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from flota.base.format_versions import release
-from flota.base.own_memory import limit_heap, set_command_line
+from flota.base.files.format_versions import release
+from flota.base.processes.own_memory import limit_heap, set_command_line
+from flota.model.enums import settle_enums
 from flota.node.process import ENVIRONMENT, MAX_LINE, Process, execute, program
 from flota.rpc.auth.tokens import DIGEST_LENGTH, SECRET_LENGTH, JoinToken, joiner_certificate
 from flota.rpc.contract import methods
-from flota.v1.enums import settle_enums
 
 # Modules that both worker and manager import at or soon after their start, in addition to the daemon's own.
 _IMPORTS = (
@@ -38,7 +38,7 @@ _IMPORTS = (
     "termios",
     "tomllib",
     "flota.rpc.auth.authentication",
-    "flota.base.child",
+    "flota.base.processes.child",
     "flota.rpc.grpc_workarounds.draining_loop",
 )
 

@@ -16,10 +16,10 @@ from typing import Protocol
 
 import structlog
 
-from flota.base import memory_budgets
 from flota.base.background import cancel
 from flota.base.deadlines import HANG_SECONDS, STOP_EXTENSION
-from flota.base.own_memory import ARENAS, TRIM_THRESHOLD
+from flota.base.processes import memory_budgets
+from flota.base.processes.own_memory import ARENAS, TRIM_THRESHOLD
 from flota.rpc.errors import FailedPrecondition
 
 _log = structlog.get_logger("child")

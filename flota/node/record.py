@@ -1,6 +1,6 @@
 """Reads, atomically replaces and removes STATE/node.json (NodeRecord in process.proto).
 
-Fields that another release has written are preserved (base/format_versions.py). The fields after `join_addresses` are
+Fields that another release has written are preserved (format_versions.py). The fields after `join_addresses` are
 stored in a second file, node.later, where every release looks for them. Each entry there repeats the node's addresses,
 and applies only if they match those in node.json.
 
@@ -11,8 +11,8 @@ from pathlib import Path
 
 from google.protobuf import json_format
 
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.format_versions import Unreadable, existing, json_text, read_json
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.format_versions import Unreadable, existing, json_text, read_json
 from flota.node.paths import CannotStart
 from flota.v1.process_pb2 import NodeRecord
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc.aio
 
-from flota.base.format_versions import release
-from flota.base.socket_files import share
+from flota.base.files.format_versions import release
+from flota.base.files.socket_files import share
 from flota.node.address_changes import faults
 from flota.node.addresses import local_target
 from flota.node.join import init, join

@@ -18,7 +18,7 @@ from typing import BinaryIO
 
 import structlog
 
-from flota.base.memory_budgets import PROXY, within
+from flota.base.processes.memory_budgets import PROXY, within
 from flota.reverse_proxy import log_writer
 
 _log = structlog.get_logger("door")

@@ -5,7 +5,7 @@ A replaced process is an old HAProxy process that keeps serving its open connect
 
 import resource
 
-from flota.base.memory_budgets import PROXY
+from flota.base.processes.memory_budgets import PROXY
 
 # The memory budget per connection (TLS state, buffers, two sockets), and per replaced process. A pending HTTPS request
 # takes about 60 KiB, and a process itself about 8 MiB. The kernel kills a proxy that exceeds its memory limit.

@@ -13,8 +13,9 @@ from typing import Protocol, TypeVar
 
 import structlog
 
-from flota.base.port_holders import holder
+from flota.base.processes.port_holders import holder
 from flota.base.wall_time import wall_time
+from flota.model.routes.reverse_proxy import DASHBOARD, PORTS
 from flota.reverse_proxy.access_log import AccessLog
 from flota.reverse_proxy.admin import HAProxyError
 from flota.reverse_proxy.certificates import last_change
@@ -31,7 +32,6 @@ from flota.reverse_proxy.spare_backends import Spares
 from flota.reverse_proxy.traffic import Traffic
 from flota.reverse_proxy.wake_probe import Probes
 from flota.v1.dispatcher_pb2 import AssignmentChange
-from flota.v1.reverse_proxy import DASHBOARD, PORTS
 
 T = TypeVar("T")
 _log = structlog.get_logger("door")

@@ -25,9 +25,11 @@ from typing import BinaryIO
 
 import structlog
 
-from flota.base import blocking_programs, conditions, file_versions
+from flota.base import conditions
 from flota.base.conditions import RETRY_TTL, Code
-from flota.base.memory_budgets import PROXY, set_oom_score, within
+from flota.base.files import file_versions
+from flota.base.processes import blocking_programs
+from flota.base.processes.memory_budgets import PROXY, set_oom_score, within
 from flota.reverse_proxy import capacity
 from flota.reverse_proxy.access_log import AccessLog
 from flota.reverse_proxy.admin import HAProxyError, ask, process_id, run_command

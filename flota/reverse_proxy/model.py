@@ -10,11 +10,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from flota.reverse_proxy.files import digest
-from flota.reverse_proxy.wake_probe import Endpoint
-from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
-from flota.v1.objects_pb2 import Config, Secret
-from flota.v1.reverse_proxy import (
+from flota.model.networks.target_ports import routed_port
+from flota.model.routes.reverse_proxy import (
     BY_SERVER_NAME,
     CERTIFICATE,
     CHALLENGE,
@@ -29,9 +26,12 @@ from flota.v1.reverse_proxy import (
     place_of,
     users_of,
 )
-from flota.v1.route_order import backend_port, resolution_of
+from flota.model.routes.route_order import backend_port, resolution_of
+from flota.reverse_proxy.files import digest
+from flota.reverse_proxy.wake_probe import Endpoint
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
+from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.routes_pb2 import HttpRoute, RouteStep
-from flota.v1.target_ports import routed_port
 
 # Seconds that a task may stay silent, unless its route has a timeout.
 DEFAULT_TIMEOUT = 300

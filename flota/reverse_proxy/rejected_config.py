@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
+from flota.model.routes.reverse_proxy import title_of
 from flota.reverse_proxy.model import State, Target
-from flota.v1.reverse_proxy import title_of
 from flota.v1.routes_pb2 import HttpRoute, Resolution
 
 T = TypeVar("T")

@@ -14,10 +14,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from urllib.parse import unquote_to_bytes
 
-from flota.reverse_proxy.files import Files, decidable, digest, limited
-from flota.reverse_proxy.model import Target
-from flota.v1.reverse_proxy import DASHBOARD
-from flota.v1.route_order import (
+from flota.model.routes.reverse_proxy import DASHBOARD
+from flota.model.routes.route_order import (
     GUARDS,
     LIMITS,
     is_guarded,
@@ -27,7 +25,9 @@ from flota.v1.route_order import (
     router_order,
     tls_of_hosts,
 )
-from flota.v1.route_patterns import literal, translate
+from flota.model.routes.route_patterns import literal, translate
+from flota.reverse_proxy.files import Files, decidable, digest, limited
+from flota.reverse_proxy.model import Target
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition
 
 _PATHS = (RouteCondition.KIND_PATH, RouteCondition.KIND_PATH_PREFIX, RouteCondition.KIND_PATH_REGEX)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from flota.base import small_files
+from flota.base.files import small_files
 from flota.reverse_proxy.model import State, Target
 
 # A new process is needed after this many new routes.

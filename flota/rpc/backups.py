@@ -21,7 +21,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from google.protobuf.message import DecodeError
 
-from flota.base.format_versions import newer
+from flota.base.files.format_versions import newer
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from flota.v1.store_pb2 import BackupHeader
 

@@ -1,4 +1,4 @@
-"""Makes a channel's bulk data yield to other traffic (base/bulk_traffic.py)."""
+"""Makes a channel's bulk data yield to other traffic (base/traffic/bulk_traffic.py)."""
 
 from contextlib import ExitStack, suppress
 
@@ -6,8 +6,8 @@ import grpc
 import grpc.aio
 
 from flota.base.background import in_thread
-from flota.base.bulk_traffic import yielding
-from flota.base.tcp_connections import connections_to, endpoints_of
+from flota.base.traffic.bulk_traffic import yielding
+from flota.base.traffic.tcp_connections import connections_to, endpoints_of
 
 
 async def yield_while_connected(channel: grpc.aio.Channel, address: str) -> None:

@@ -12,7 +12,7 @@ import grpc
 import grpc.aio
 
 from flota.base.deadlines import NEAR_CONNECT_TIMEOUT
-from flota.base.tcp_connections import measure_connections_to
+from flota.base.traffic.tcp_connections import measure_connections_to
 from flota.rpc.hung_peers import failing_if_hung, is_near
 
 _DECIDED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias, cast
 import grpc
 import grpc.aio
 
-from flota.base.own_memory import reusing_large_blocks
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.rpc.auth.callers import Caller
 from flota.rpc.contract import Method, methods
 from flota.rpc.errors import FlotaError, Unavailable, Undecided

@@ -20,6 +20,9 @@ import grpc.aio
 import structlog
 from google.protobuf.message import DecodeError
 
+from flota.model.error_reasons import Reason
+from flota.model.error_texts import shortened
+from flota.model.ids import new_id
 from flota.rpc.auth.callers import Caller, current_caller, set_caller
 from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.channels import MAX_MESSAGE_BYTES
@@ -38,9 +41,6 @@ from flota.rpc.idempotency import IDEMPOTENCY_KEY, set_idempotency_key
 from flota.rpc.staleness import CONSISTENCY_KEY, NEVER_STALE, begin_answer, stale_metadata
 from flota.rpc.trailers import trailers_of
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.error_reasons import Reason
-from flota.v1.error_texts import shortened
-from flota.v1.ids import new_id
 
 _log = structlog.get_logger("rpc")
 

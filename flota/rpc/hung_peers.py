@@ -20,7 +20,7 @@ import grpc
 import grpc.aio
 
 from flota.base.deadlines import NEAR_CONNECT_TIMEOUT, SLOW_LINE
-from flota.base.tcp_connections import Measurements, connections_to, connections_to_ports, endpoints_of, measure
+from flota.base.traffic.tcp_connections import Measurements, connections_to, connections_to_ports, endpoints_of, measure
 
 # Seconds between checks of a channel. The kernel reports no event for a silent connection. gRPC
 # reports a channel's state, but a wait for that cannot be cancelled, and would outlive the block and its event loop.

@@ -14,8 +14,9 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
-from flota.base.port_holders import holder
-from flota.base.socket_files import root_only
+from flota.base.files.socket_files import root_only
+from flota.base.processes.port_holders import holder
+from flota.model.networks.node_addresses import node_address
 from flota.rpc.auth.callers import Authenticator, Caller, Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES, PING_INTERVAL
@@ -23,7 +24,6 @@ from flota.rpc.grpc_workarounds.accepting import AcceptingServer
 from flota.rpc.grpc_workarounds.certificate_fetcher import CertificateFetcher, ServerKeys
 from flota.rpc.handler_runner import LARGEST_TAKEN, Audit
 from flota.rpc.interceptor import Interceptor, Router
-from flota.v1.node_addresses import node_address
 
 _OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),

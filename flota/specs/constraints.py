@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from flota.model.platforms import normal_architecture, platform_fits
+from flota.model.task_states import template_slot
 from flota.specs.errors import SpecError
-from flota.v1.platforms import normal_architecture, platform_fits
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
-from flota.v1.task_states import template_slot
 from flota.v1.types_pb2 import NodeRole
 
 if TYPE_CHECKING:
@@ -204,7 +204,7 @@ def placement_selects(owner: ServiceSpec | Task, node: Node, *, despite_reservat
     """Whether the user has chosen the node, by platforms, constraints and the node's reservation.
 
     A selected node gets a task of a global service, and may keep the service's data and images. Whether a task could
-    start there is a question for manager/scheduler/eligibility.py.
+    start there is a question for manager/eligibility/eligibility.py.
     """
     if isinstance(owner, ServiceSpec):
         spec, is_global = owner.task, owner.HasField("global") or owner.HasField("global_job")

@@ -5,10 +5,10 @@ import hashlib
 import re
 from collections.abc import Iterable
 
+from flota.model.routes.reverse_proxy import DASHBOARD
 from flota.specs.errors import BadValue, SpecError, within
 from flota.specs.rules.routes import HOST, MAX_HOST
 from flota.v1.objects_pb2 import Cluster, Service
-from flota.v1.reverse_proxy import DASHBOARD
 from flota.v1.specs_pb2 import DashboardConfig, SignOnConfig
 from flota.v1.users_pb2 import UserRole
 

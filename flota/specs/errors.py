@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Self, TypeVar
 
-from flota.v1.error_texts import quoted, shortened
+from flota.model.error_texts import quoted, shortened
 
 T = TypeVar("T")
 Path = tuple[str | int, ...]

@@ -9,8 +9,8 @@ import re
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 
+from flota.model.image_references import ImageReference
 from flota.specs.ownership import SHARED
-from flota.v1.image_references import ImageReference
 
 BUILT_FOR = "flota.built-for"
 # The registry host in the names of built images. RFC 2606 reserves it, so no real registry has it. Builds ignore the

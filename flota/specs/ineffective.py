@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator, MutableSequence
 from contextlib import suppress
 from typing import TypeVar
 
+from flota.model.networks.network_options import ENCRYPTED_OPTION, FALSE, MTU_OPTION, TRUE
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Finding
 from flota.specs.limits import MAX_SIGNAL
 from flota.specs.rules.names import is_address
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.secret_variables import SECRETS_DIRECTORY
-from flota.v1.network_options import ENCRYPTED_OPTION, FALSE, MTU_OPTION, TRUE
 from flota.v1.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec
 from flota.v1.types_pb2 import FileTarget
 

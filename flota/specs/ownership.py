@@ -21,7 +21,7 @@ TAKEN_OVER = "flota.stack.taken-over"
 # The label on the secrets of backup targets. Only admins may use such secrets.
 BACKUP_SECRET = "flota.backups"
 
-# A webhook is a config whose record label (flota.v1.stack_records) has this value.
+# A webhook is a config whose record label (flota.model.stack_records) has this value.
 HOOK = "hook"
 HOOK_SERVICE = "flota.dashboard.service"
 # The user whose rights a webhook has, and that user's certificate. The managers set both; root's webhooks have neither.

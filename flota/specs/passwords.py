@@ -6,7 +6,7 @@ Pure. manager/access/redaction.py decides who sees them.
 import re
 from collections.abc import Iterable, Iterator, MutableMapping
 
-from flota.v1.log_drivers import ADDRESS_OPTIONS
+from flota.model.log_drivers import ADDRESS_OPTIONS
 from flota.v1.specs_pb2 import TaskSpec
 
 MASK = "(hidden)"

@@ -1,7 +1,7 @@
 """The phrases of task statuses that several processes write or show, and the facts in a status. Pure.
 
 Decisions use a status's fields. Only `awaits_volume_move` and `placement_failures` read its text.
-The errors of calls have their codes in v1/error_reasons.py.
+The errors of calls have their codes in flota/model/error_reasons.py.
 """
 
 from __future__ import annotations

@@ -26,6 +26,8 @@ from flota.manager.access.audit_changes import changes_of, hide_credentials
 from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.store import Store, StoreError, Transaction
 from flota.manager.store.transaction import Write
+from flota.model.ids import new_id
+from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import RECORDED_HERE
 from flota.rpc.contract import Method
@@ -43,9 +45,7 @@ from flota.v1.audit_pb2 import (
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import BackupLocation, BackupTarget
 from flota.v1.following_pb2 import SuspendStackRequest
-from flota.v1.ids import new_id
 from flota.v1.logs_pb2 import LogSelector
-from flota.v1.task_states import task_name
 from flota.v1.tasks_pb2 import ForwardStart
 
 R = TypeVar("R")

@@ -3,15 +3,15 @@
 from collections.abc import Iterable, Mapping
 
 from flota.manager.store import ReadTables, Transaction
+from flota.model.error_reasons import Reason
+from flota.model.routes.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import role_word
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import BACKUP_SECRET, SHARED, STACK
 from flota.specs.sharing import shared_with
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Secret
-from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.v1.types_pb2 import Annotations
 from flota.v1.users_pb2 import UserRole
 

@@ -7,10 +7,10 @@ spec is checked rather than the service's, because an older task keeps the setti
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
 from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
+from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import task_name
 
 
 def check_own_task(tx: Transaction, caller: Caller, task: Task) -> None:

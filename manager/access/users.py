@@ -17,6 +17,7 @@ from flota.manager.ca.service import roots_of
 from flota.manager.clock import SystemClock, WallClock, timestamp
 from flota.manager.store import Store, Transaction, TransactionTooLarge
 from flota.manager.store.references import INDEX, USER
+from flota.model.task_states import is_terminal, task_name
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import RECORDED, check_call_here
 from flota.rpc.contract import methods
@@ -27,7 +28,6 @@ from flota.specs.ownership import HOOK_USER
 from flota.v1 import users_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster, Task
-from flota.v1.task_states import is_terminal, task_name
 from flota.v1.users_pb2 import (
     AcceptInvitationRequest,
     AcceptInvitationResponse,

@@ -8,7 +8,7 @@ import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 
-from flota.manager.allocator.addresses import Exhausted, Taken
+from flota.manager.ipam.addresses import Exhausted, Taken
 from flota.v1.types_pb2 import PortConfig
 
 DYNAMIC_PORTS = range(30000, 32768)

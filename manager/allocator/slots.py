@@ -9,12 +9,12 @@ address, so a task waits until its predecessor has terminated or the predecessor
 
 from collections.abc import Iterable, Iterator
 
-from flota.manager.allocator.networks import Networks
+from flota.manager.ipam.networks import Networks
 from flota.manager.store import ReadTables, tasks_of
+from flota.model.networks.network_options import keeps_address
+from flota.model.task_states import REPLICAS, is_terminal
 from flota.specs.services.replicas import replicas_of
-from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, SlotAddresses, Task
-from flota.v1.task_states import REPLICAS, is_terminal
 from flota.v1.types_pb2 import NetworkAttachmentConfig, NodeState
 
 # (slot, network)

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
 
-from flota.base.format_versions import release
+from flota.base.files.format_versions import release
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.store.schema import word_of

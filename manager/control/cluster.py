@@ -19,11 +19,11 @@ from flota.manager.operations.signatures import check_required
 from flota.manager.operations.subnets import change_subnets
 from flota.manager.operations.tunnels import check_tunnels
 from flota.manager.store import Transaction
+from flota.model import features
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.node_names import node_name
-from flota.v1 import features
 from flota.v1.control_pb2 import (
     GetClusterRequest,
     GetClusterResponse,

@@ -12,13 +12,13 @@ from flota.manager.access.redaction import shown_service
 from flota.manager.clock import timestamp
 from flota.manager.control.problems import ProblemCalls
 from flota.manager.control.tasks import shown_with_node
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.filters import refusals
 from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.model.tasks import new_task
 from flota.manager.orchestrator.moves.rebalance.movable import is_tied, settled_tasks, would_go_down
 from flota.manager.orchestrator.moves.rebalance.plan import Move, Request, plan
 from flota.manager.problems.model import each
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.flapping import avoided_by, avoiding
 from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of
 from flota.manager.scheduler.shared_fate import ABOVE_TOLERANCE

@@ -3,7 +3,7 @@
 import copy
 from typing import Any
 
-from flota.base.git import GitError
+from flota.integrations.git import GitError
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.control.webhook_signatures import is_signed

@@ -1,16 +1,17 @@
 """Checks a request for a maintenance task (`flota run --volumes SERVICE.SLOT`), and ties the task to its slot.
 
 The task may be created while its slot still has a task that does not serve. orchestrator/modes/maintenance.py stops
-that one, and volumes/placement/maintenance.py keeps the two apart.
+that one, and homes/placement/maintenance.py keeps the two apart.
 """
 
 import re
 from contextlib import suppress
 
+from flota.manager.homes.placement import homes, maintenance
 from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.model.tasks import is_active
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes.placement import homes, maintenance
+from flota.model.task_states import is_one_off, is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.limits import MAX_TASKS
 from flota.specs.node_names import node_name
@@ -23,7 +24,6 @@ from flota.specs.services.task_names import splits_of
 from flota.specs.services.task_templates import example_task, expand, slice_ends_in
 from flota.specs.volumes.writers import is_only_writer, is_slot_storage, is_written_storage, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
-from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import Mount
 
 

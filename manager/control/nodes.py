@@ -14,19 +14,20 @@ from flota.manager.access.redaction import shown_node
 from flota.manager.availability import is_restarting, runs_without_daemon, set_spec
 from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.findings import nodes as node_findings
+from flota.manager.findings.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.operations.lookup import find, matching, name_of
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_annotations
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after, may_have_started
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Transaction
+from flota.model import features
+from flota.model.error_reasons import Reason
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.findings import to_message
 from flota.specs.volumes.copies import lease_of
 from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes
-from flota.v1 import features
 from flota.v1.control_pb2 import (
     GetNodeRequest,
     GetNodeResponse,
@@ -37,7 +38,6 @@ from flota.v1.control_pb2 import (
     UpdateNodeRequest,
     UpdateNodeResponse,
 )
-from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Cluster, ManagerStatus, Node, Service, Task
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState

@@ -15,6 +15,7 @@ from flota.manager.access.task_rights import check_entry
 from flota.manager.availability import availability
 from flota.manager.control import maintenance
 from flota.manager.control.base import ControlBase
+from flota.manager.homes.placement.homes import follows_volumes, has_run, local_volumes, mounting
 from flota.manager.nodecalls.task_lookup import resolver_of, running_task
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
@@ -24,19 +25,18 @@ from flota.manager.operations.signatures import check_signed
 from flota.manager.orchestrator.model.tasks import is_node_ready, make_command, new_task
 from flota.manager.orchestrator.modes import one_offs
 from flota.manager.store import Transaction, tasks_of
-from flota.manager.volumes.placement.homes import follows_volumes, has_run, local_volumes, mounting
+from flota.model import log_drivers
+from flota.model.error_reasons import Reason
+from flota.model.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from flota.specs.constraints import constraints_hold
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import is_global, lasting_volumes, written_alone
-from flota.v1 import log_drivers
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse, ProcessOptions
-from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
-from flota.v1.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
 from flota.v1.types_pb2 import Driver, NodeAvailability, TaskState
 
 # A service can have this many run tasks, and this many debug tasks, at a time. Task history is kept per slot, so this

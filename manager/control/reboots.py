@@ -3,9 +3,10 @@
 from typing import Any
 
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.reboots import checks, queue
-from flota.manager.controllers.reboots.plan import plan_drain, plan_reboot
+from flota.manager.controllers.reboots import queue
 from flota.manager.findings import nodes as node_findings
+from flota.manager.findings.reboots import checks
+from flota.manager.findings.reboots.plan import plan_drain, plan_reboot
 from flota.manager.operations.lookup import find
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument

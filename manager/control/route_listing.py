@@ -4,11 +4,11 @@ import asyncio
 from typing import Any
 
 from flota.manager.access.permissions import check_stack, may_change, stack_of
+from flota.manager.certificates.settings import settings_of
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.acme.expiry import listed
 from flota.manager.controllers.acme.records import request_attempt, routing_services
-from flota.manager.controllers.acme.settings import settings_of
 from flota.manager.operations import Operation
 from flota.manager.operations.routes import catalog_of
 from flota.manager.store import Transaction

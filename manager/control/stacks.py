@@ -15,6 +15,7 @@ from flota.manager.controllers.stacks.admission import Submission, started_by
 from flota.manager.controllers.stacks.findings import of_deploy
 from flota.manager.controllers.stacks.planning import Refusal, first_refusal, make_plan
 from flota.manager.store import WatchClosed, Watcher
+from flota.model.ids import new_id
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import (
     AlreadyExists,
@@ -28,7 +29,6 @@ from flota.rpc.errors import (
 from flota.specs.findings import by_severity, to_message
 from flota.stacks.changes import deploy_changes
 from flota.v1 import stack_pb2 as api
-from flota.v1.ids import new_id
 
 _Request = api.ApplyStackRequest | api.RollbackStackRequest | api.RemoveStackRequest
 _MAX_TICKET = 64

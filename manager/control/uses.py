@@ -5,9 +5,9 @@ from typing import Any
 
 from flota.manager.access.permissions import is_admin
 from flota.manager.control.base import ControlBase
+from flota.manager.homes.placement.users import uses_on_any_node
 from flota.manager.operations.in_use import NOTIFIER, uses_of, uses_of_image
 from flota.manager.operations.lookup import find
-from flota.manager.volumes.placement.users import uses_on_any_node
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import ListUsesRequest, ListUsesResponse

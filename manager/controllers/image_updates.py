@@ -15,9 +15,8 @@ import structlog
 from flota.base.backoff import doubled
 from flota.manager.access.owners import caller_of
 from flota.manager.keyed_controller import KeyedController
-from flota.manager.operations import Operation, Operations, services
-from flota.manager.orchestrator.model import update_status
-from flota.manager.orchestrator.model.decision_log import note
+from flota.manager.operations import Operation, Operations, services, update_status
+from flota.manager.operations.decision_log import note
 from flota.manager.store import Event, ReadTables, StoreError, Transaction
 from flota.rpc.errors import FlotaError, OutOfSequence, PermissionDenied, Unavailable
 from flota.specs.ownership import STACK, queue_owner

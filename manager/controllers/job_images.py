@@ -16,6 +16,7 @@ from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import Event, Store
+from flota.model.platforms import architecture_of
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
 from flota.specs.constraints import placement_selects
 from flota.specs.image_ownership import image_key
@@ -24,7 +25,6 @@ from flota.specs.services.health_checks import is_checked
 from flota.specs.services.task_images import images_on
 from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.platforms import architecture_of
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeAvailability
 

@@ -16,10 +16,10 @@ from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.nodecalls import NodeCalls
-from flota.manager.orchestrator.model.decision_log import UPDATE, note
+from flota.manager.operations.decision_log import UPDATE, note
+from flota.manager.operations.update_status import is_under_way
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
-from flota.manager.orchestrator.model.update_status import is_under_way
 from flota.manager.orchestrator.update import prefetch
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY

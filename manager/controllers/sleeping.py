@@ -16,14 +16,14 @@ from flota.manager.clock import Clock, seconds
 from flota.manager.operations.sleep import put_to_sleep, wake
 from flota.manager.store import Event, ReadTables, Store, StoreError, tasks_of
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.model.routes.reverse_proxy import report_interval
+from flota.model.task_states import ORCHESTRATED
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.services.service_tasks import is_idle
 from flota.v1.dispatcher_pb2 import ReportRequestsRequest, ReportRequestsResponse
 from flota.v1.dispatcher_pb2_grpc import SleepingServicesServicer
 from flota.v1.objects_pb2 import Service
-from flota.v1.reverse_proxy import report_interval
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import ORCHESTRATED
 from flota.v1.types_pb2 import NodeState, TaskState
 
 _log = structlog.get_logger("sleeping")

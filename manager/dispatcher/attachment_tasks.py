@@ -9,12 +9,12 @@ import ipaddress
 
 from flota.manager.clock import timestamp
 from flota.manager.store import Transaction
+from flota.model.error_reasons import Reason
+from flota.model.ids import new_id
+from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.dispatcher_pb2 import AttachNetworkRequest
-from flota.v1.error_reasons import Reason
-from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Network, Task
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 
 

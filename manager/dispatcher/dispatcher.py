@@ -16,10 +16,10 @@ from flota.manager.dispatcher.liveness.late_nodes import Probe
 from flota.manager.dispatcher.outbox import fragments
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
 from flota.manager.dispatcher.term import Term
+from flota.manager.homes.placement import replaced_volumes
+from flota.manager.homes.placement.users import services_naming, writers_of_copies
 from flota.manager.operations.in_use import described, uses_of_image
 from flota.manager.store import Store
-from flota.manager.volumes.placement import replaced_volumes
-from flota.manager.volumes.placement.users import services_naming, writers_of_copies
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable, Unsupported
 from flota.v1 import dispatcher_pb2_grpc

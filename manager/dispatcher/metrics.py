@@ -2,7 +2,7 @@
 
 from prometheus_client import Counter, Gauge, Histogram
 
-from flota.base.counters import start_at_zero
+from flota.base.metrics.counters import start_at_zero
 from flota.v1.types_pb2 import NodeState
 
 SESSIONS = Gauge("flota_dispatcher_sessions", "Workers that have a session with this manager.")

@@ -14,13 +14,13 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.conditions import limited
 from flota.manager.store.tables import Reader
-from flota.v1.address_ranges import MAX_RANGES, parsed
-from flota.v1.network_devices import MAX_DEVICES
-from flota.v1.node_addresses import MAX_KEYS, is_tunnel_key, node_address
-from flota.v1.node_ports import MAX_BYPASSED_RANGES, MAX_LISTENERS
-from flota.v1.node_reach import MAX_UNREACHED, is_private
+from flota.model.networks.address_ranges import MAX_RANGES, parsed
+from flota.model.networks.network_devices import MAX_DEVICES
+from flota.model.networks.node_addresses import MAX_KEYS, is_tunnel_key, node_address
+from flota.model.networks.node_ports import MAX_BYPASSED_RANGES, MAX_LISTENERS
+from flota.model.networks.node_reach import MAX_UNREACHED, is_private
+from flota.model.plain_text import plain
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
-from flota.v1.plain_text import plain
 from flota.v1.types_pb2 import NodeState, Volume
 
 MAX_TEXT = 4096

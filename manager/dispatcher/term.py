@@ -42,17 +42,17 @@ from flota.manager.dispatcher.status import StatusWriter, Update
 from flota.manager.memory_usage import MemoryUsage
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.manager.time_slicing import go_through
+from flota.model import features
+from flota.model.networks.node_addresses import node_address
+from flota.model.task_states import is_replica
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.specs.networks.ip_versions import mismatch_at_join
 from flota.specs.networks.required_tunnels import cuts_at
-from flota.v1 import features
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
 from flota.v1.images_pb2 import HeldImages
-from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Cluster, Node, NodeDescription, NodeUsage, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import EndpointSpec, NodeRole, NodeState, Peer
 
 _log = structlog.get_logger("dispatcher")

@@ -6,9 +6,11 @@ from collections.abc import Iterable, Iterator
 from posixpath import normpath
 
 from flota.manager.findings.change import Change
+from flota.manager.homes.preflight import forecast
+from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
-from flota.manager.volumes.preflight import forecast
-from flota.manager.volumes.states import lineages
+from flota.model.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
+from flota.model.task_states import is_replica
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
 from flota.specs.node_names import node_name
@@ -26,10 +28,8 @@ from flota.specs.volumes.writers import (
     written_mounts,
     written_storage,
 )
-from flota.v1.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
-from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import Mount, TaskState
 
 _MAX_ADDRESSES = 6

@@ -3,11 +3,11 @@
 import asyncio
 from collections import defaultdict
 
-from flota.manager.scheduler.eligibility import next_task, why_excluded
-from flota.manager.scheduler.nodes import is_available
+from flota.manager.eligibility.eligibility import next_task, why_excluded
+from flota.manager.eligibility.nodes import is_available
+from flota.manager.homes.preflight.bind_sources import MAX_NODES, CheckTask, ask
+from flota.manager.homes.preflight.forecast import listed
 from flota.manager.store import ReadTables
-from flota.manager.volumes.preflight.bind_sources import MAX_NODES, CheckTask, ask
-from flota.manager.volumes.preflight.forecast import listed
 from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
 from flota.specs.volumes.writers import required_sources

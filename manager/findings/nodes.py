@@ -5,13 +5,14 @@ import copy
 from collections.abc import Iterable, Iterator
 
 from flota.manager.clock import Clock
-from flota.manager.controllers.reboots.checks import Facts, short_name, tasks_on
-from flota.manager.controllers.reboots.plan import plan_drain
+from flota.manager.eligibility.eligibility import next_task, why_excluded
 from flota.manager.findings import data, drain_sources, interruptions, task_files
 from flota.manager.findings.failures import checking
-from flota.manager.scheduler.eligibility import next_task, why_excluded
+from flota.manager.findings.reboots.checks import Facts, short_name, tasks_on
+from flota.manager.findings.reboots.plan import plan_drain
+from flota.manager.homes.preflight.bind_sources import CheckTask
 from flota.manager.store import Store
-from flota.manager.volumes.preflight.bind_sources import CheckTask
+from flota.model.task_states import is_replica, is_wanted
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity, by_severity
 from flota.specs.node_names import node_name
@@ -19,7 +20,6 @@ from flota.specs.volumes.swaps import summarized, swapped_volumes
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, PlannedTask
 from flota.v1.specs_pb2 import NodeSpec
-from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import NodeAvailability
 
 

@@ -4,17 +4,17 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 
-from flota.manager.controllers.acme.internal_ca import is_internal
+from flota.manager.certificates.internal_ca import is_internal
 from flota.manager.operations.routes import catalog_of
 from flota.manager.store import Transaction
 from flota.manager.store.references import HOST, INDEX
 from flota.manager.store.versions import secrets_for
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME, CERTIFICATE, ISSUER, PURPOSE
 from flota.rpc.auth.site_certificates import summary, wildcard_of
 from flota.specs.findings import Finding, Severity
 from flota.specs.routing.matching import overridden_protocol
 from flota.specs.routing.resolving import resolve
 from flota.v1.objects_pb2 import Cluster, Service
-from flota.v1.reverse_proxy import BY_SERVER_NAME, CERTIFICATE, ISSUER, PURPOSE
 from flota.v1.routes_pb2 import HttpRoute
 
 # Returns the resolved routes of the service with this id.

@@ -3,13 +3,16 @@
 import asyncio
 from collections.abc import Iterator, Sequence
 
+from flota.manager.eligibility.demand import BINPACK, fills_nodes
 from flota.manager.findings.route_hosts import of_hosts
+from flota.manager.homes.preflight.forecast import listed
 from flota.manager.operations.address_capacity import too_small
 from flota.manager.operations.routes import on_proxy_ports, resolution_warnings, route_warnings
 from flota.manager.quorums import apparent_quorums
-from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
-from flota.manager.volumes.preflight.forecast import listed
+from flota.model.networks.network_options import HOST, STABLE_ADDRESS_OPTION
+from flota.model.networks.network_policy import adds_net_admin
+from flota.model.networks.port_ranges import port_ranges
 from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.findings import PORT_HELD_BY_DOCKER, Finding, Severity
 from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
@@ -21,10 +24,7 @@ from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
-from flota.v1.network_options import HOST, STABLE_ADDRESS_OPTION
-from flota.v1.network_policy import adds_net_admin
 from flota.v1.objects_pb2 import Service
-from flota.v1.port_ranges import port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
 
 

@@ -1,12 +1,12 @@
 """Selects the tasks whose logs a subscriber wants. Pure."""
 
 from flota.manager.store import ReadTables
+from flota.model.error_reasons import Reason
+from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.patterns import Pattern
-from flota.v1.error_reasons import Reason
 from flota.v1.logs_pb2 import LogOptions, LogSelector, LogStream, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 
 # The maximum length of a search text, and the maximum `tail` of a search. A worker keeps `tail` matches per task in

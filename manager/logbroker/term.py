@@ -7,14 +7,14 @@ from flota.manager.logbroker.metrics import LISTENERS, SUBSCRIPTIONS
 from flota.manager.logbroker.selection import check
 from flota.manager.logbroker.subscription import Subscription
 from flota.manager.store import Event, Store, WatchClosed
+from flota.model.ids import new_id
+from flota.model.plain_text import plain
+from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied
 from flota.specs.node_names import node_name
-from flota.v1.ids import new_id
 from flota.v1.logs_pb2 import LogMessage, PublishLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.plain_text import plain
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # A worker's warning is truncated to this many characters.

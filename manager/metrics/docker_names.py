@@ -2,7 +2,7 @@
 
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
-from flota.base.metric_aliases import MetricAliases, Source
+from flota.base.metrics.metric_aliases import MetricAliases, Source
 from flota.manager.dispatcher.metrics import START
 from flota.manager.metrics.store import StoreMetrics
 from flota.manager.raft.metrics import RaftMetrics

@@ -11,8 +11,8 @@ from flota.manager.controllers.features import raise_level
 from flota.manager.migrations.slice_meaning import record_slice_meanings
 from flota.manager.recovery.suspension import wait_while
 from flota.manager.store import Store
+from flota.model.features import OLDEST_LEVEL
 from flota.rpc.errors import TurnedAway
-from flota.v1.features import OLDEST_LEVEL
 from flota.v1.objects_pb2 import Cluster
 
 # Seconds for which a request waits for the migrations.

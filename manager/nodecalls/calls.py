@@ -18,12 +18,12 @@ from google.protobuf.message import Message
 from flota.base.deadlines import CONNECT_ROUND_TRIPS
 from flota.base.pipe import Pipe
 from flota.manager.store import Store
+from flota.model.ids import new_id
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.call_names import action_of
 from flota.rpc.errors import FailedPrecondition, Internal, NotFound, PermissionDenied, Unavailable, error_of
 from flota.specs.node_names import node_name
 from flota.v1 import tasks_pb2_grpc
-from flota.v1.ids import new_id
 from flota.v1.tasks_pb2 import AnswerMessage, ListenCallsRequest, NodeCall, QuestionMessage
 from flota.v1.types_pb2 import NodeState
 

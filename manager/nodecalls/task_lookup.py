@@ -5,12 +5,12 @@ flota/specs/services/task_names.py has the forms of names, and the order of pref
 
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import ReadTables
+from flota.model.error_reasons import Reason
+from flota.model.task_states import is_ready, is_running, short_name, task_name
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.services.task_names import BadTaskName, Match, TaskResolver
 from flota.specs.wording import readable
-from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_ready, is_running, short_name, task_name
 
 
 def resolver_of(tables: ReadTables) -> TaskResolver:

@@ -3,15 +3,15 @@
 import ipaddress
 from collections.abc import Iterator
 
-from flota.manager.allocator.networks import LARGEST
+from flota.manager.ipam.networks import LARGEST
 from flota.manager.operations.references import publishes
 from flota.manager.store import ReadTables
+from flota.model.networks.network_options import is_in_lan
+from flota.model.task_states import is_terminal
 from flota.specs.networks.subnets import is_chosen
 from flota.specs.services.replicas import max_replicas
 from flota.v1.control_pb2 import NetworkUse
-from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Network, Service
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import EndpointSpec, IpamConfig
 
 

@@ -1,13 +1,13 @@
 """Refuses a service spec that is valid by itself, but not in the cluster's current state."""
 
 from flota.manager.store import Transaction
+from flota.model import features
+from flota.model.error_reasons import Reason
+from flota.model.networks.network_options import BRIDGE, PREDEFINED, is_in_lan
+from flota.model.networks.port_ranges import PortRange, port_ranges
 from flota.rpc.errors import AlreadyExists, InvalidArgument
 from flota.specs.enum_names import word
-from flota.v1 import features
-from flota.v1.error_reasons import Reason
-from flota.v1.network_options import BRIDGE, PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Service
-from flota.v1.port_ranges import PortRange, port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig
 

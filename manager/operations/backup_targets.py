@@ -3,7 +3,7 @@
 import copy
 import re
 
-from flota.base.restic.access import ResticError, check_access, parse_url
+from flota.integrations.restic.access import ResticError, check_access, parse_url
 from flota.manager.operations.in_use import check_unused, of_services
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.store import ReadTables, Transaction

@@ -8,8 +8,8 @@ from typing import Protocol
 from flota.manager.operations.registries import is_allowed
 from flota.manager.operations.registry_logins import stored_login
 from flota.manager.store import Transaction
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError, NotFound, PermissionDenied, Unavailable
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetSignaturesResponse, ResolveImageResponse
 from flota.v1.specs_pb2 import ServiceSpec
 

@@ -24,6 +24,9 @@ from flota.manager.store.references import (
 )
 from flota.manager.store.schema import KINDS
 from flota.manager.store.versions import secret_in_effect, secrets_for
+from flota.model.error_reasons import Reason
+from flota.model.routes.reverse_proxy import CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
+from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.auth.site_certificates import summary, wildcard_of
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.dashboard import host_of
@@ -36,10 +39,7 @@ from flota.specs.versions import (
     kind_of,
     name_of,
 )
-from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
-from flota.v1.reverse_proxy import CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
-from flota.v1.task_states import is_replica, is_wanted
 
 _NAMED = 10
 NOTIFIER = "notifier"

@@ -6,8 +6,8 @@ No spec changes, so nothing is checked or audited.
 import copy
 
 from flota.manager.clock import timestamp
-from flota.manager.orchestrator.model.decision_log import note
-from flota.manager.orchestrator.model.gate_status import is_closed, is_new_version
+from flota.manager.operations.decision_log import note
+from flota.manager.operations.gate_status import is_closed, is_new_version
 from flota.manager.store import Transaction
 from flota.specs.errors import SpecError
 from flota.specs.rollout import canaries

@@ -9,11 +9,11 @@ from typing import TypeVar
 
 from flota.manager.store import Reader
 from flota.manager.store.schema import StoreObject, kind_of
+from flota.model.task_states import slot_name
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.specs.ownership import STACK
 from flota.v1.control_pb2 import ListFilters
 from flota.v1.objects_pb2 import Config, Network, Node, Secret, Service, Task
-from flota.v1.task_states import slot_name
 
 M = TypeVar("M", Node, Service, Task, Network, Secret, Config)
 

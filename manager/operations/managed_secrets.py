@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from flota.manager.operations.in_use import is_unused
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
-from flota.v1.ids import new_id
+from flota.model.ids import new_id
 from flota.v1.objects_pb2 import Secret
 
 

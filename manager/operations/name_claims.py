@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from flota.manager.access.permissions import needs_role, stack_of
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
+from flota.model.networks.network_options import CEDED_CLAIM
 from flota.rpc.auth.callers import Caller
 from flota.specs.ownership import ADDED_NAMES
-from flota.v1.network_options import CEDED_CLAIM
 from flota.v1.objects_pb2 import Network, Service
 from flota.v1.specs_pb2 import ServiceSpec
 

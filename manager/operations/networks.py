@@ -17,15 +17,15 @@ from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.rules import check_network
 from flota.manager.store import Transaction
+from flota.model.networks.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
+from flota.model.task_states import is_terminal, task_name
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.specs.dashboard import host_of
 from flota.specs.networks.small_mtu import keep_ipv6
 from flota.specs.networks.subnets import subnets_of
-from flota.v1.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec
-from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import NodeState, TaskState
 
 

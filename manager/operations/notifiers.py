@@ -11,12 +11,12 @@ from flota.manager.access.permissions import is_admin, needs_role
 from flota.manager.operations.in_use import is_unused
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
+from flota.model.routes.reverse_proxy import NOTIFIER, PURPOSE
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.specs.errors import did_you_mean
 from flota.specs.notifications import CHOICES, DEPLOYED, HEARTBEAT, PAGERS
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Secret
-from flota.v1.reverse_proxy import NOTIFIER, PURPOSE
 
 MAX_NOTIFIERS, MAX_URL = 32, 8192
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,39}")

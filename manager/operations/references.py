@@ -9,10 +9,10 @@ from typing import TypeVar
 from flota.manager.operations.reference_locks import Claim
 from flota.manager.operations.rules import check_files
 from flota.manager.store import Transaction, View
+from flota.model.networks.network_options import BRIDGE, DEFAULT_NETWORK, PREDEFINED
+from flota.model.networks.port_ranges import first_ports
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.v1.network_options import BRIDGE, DEFAULT_NETWORK, PREDEFINED
 from flota.v1.objects_pb2 import Config, Network, Secret
-from flota.v1.port_ranges import first_ports
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import FileTarget, PortConfig
 

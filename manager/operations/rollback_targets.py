@@ -5,6 +5,7 @@ carries the result from one change of the spec to the next.
 """
 
 from flota.manager.store import ReadTables, Transaction, tasks_of
+from flota.model.task_states import REPLICAS
 from flota.specs.rollout import updates
 from flota.specs.rollout.monitoring import Result, monitor, ran_for
 from flota.specs.rollout.status import is_about
@@ -12,7 +13,6 @@ from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import ended_as_expected, is_another, is_job, is_outdated
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import REPLICAS
 
 
 def standing_of(tables: ReadTables, service: Service) -> "Service.Standing.ValueType":

@@ -10,16 +10,16 @@ from random import Random
 from flota.manager.access.audit import Action, write_own
 from flota.manager.clock import seconds
 from flota.manager.operations.admission import check_ports_free
+from flota.manager.operations.gate_status import has_not_passed
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.signatures import Unproven, needing_signatures
-from flota.manager.orchestrator.model.gate_status import has_not_passed
 from flota.manager.store import Transaction
+from flota.model.ids import new_id
+from flota.model.networks.network_options import PREDEFINED
 from flota.rpc.errors import FlotaError
 from flota.specs.rules.images import same_registry
-from flota.v1.ids import new_id
-from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import UpdateConfig, UpdateStatus

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from flota.manager.store import ReadTables, Store, Transaction
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME, LARGEST_PAGE, PAGE, PORTS, PURPOSE, USERS, place_of
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from flota.specs.dashboard import host_of
 from flota.specs.routing.catalog import Catalog
@@ -11,7 +12,6 @@ from flota.specs.routing.resolving import route_warnings as warnings_of_resolved
 from flota.specs.rules.routes import route_key
 from flota.specs.syntax.traefik import is_traefik
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.reverse_proxy import BY_SERVER_NAME, LARGEST_PAGE, PAGE, PORTS, PURPOSE, USERS, place_of
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState, PortConfig

@@ -8,6 +8,7 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation
 from flota.manager.store import ReadTables, Transaction
+from flota.model.task_states import is_one_off, is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from flota.specs.cron import Cron, parse_cron, parse_zone
 from flota.specs.defaults import mode_of
@@ -19,7 +20,6 @@ from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import TaskState, Version
 
 KEPT_RUNS = 20

@@ -17,8 +17,8 @@ from flota.manager.access.permissions import (
 )
 from flota.manager.access.suppliers import noting_variables, supplier_name
 from flota.manager.access.webhooks import admit_webhook, check_webhook, is_webhook
-from flota.manager.controllers.acme.certificate_info import read
-from flota.manager.controllers.acme.settings import read_binding
+from flota.manager.certificates.certificate_info import read
+from flota.manager.certificates.settings import read_binding
 from flota.manager.operations.in_use import check_unused, uses_of
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
@@ -27,19 +27,8 @@ from flota.manager.operations.rules import check_annotations, check_file_head, c
 from flota.manager.operations.stack_revisions import check_revision
 from flota.manager.store import Reader, Transaction, View
 from flota.manager.store.versions import family_of, table_of
-from flota.rpc.auth.callers import Caller
-from flota.rpc.errors import AlreadyExists, InvalidArgument
-from flota.specs.errors import SpecError
-from flota.specs.ownership import BACKUP_SECRET, HOOK_SERVICE
-from flota.specs.routing.definitions import read_file
-from flota.specs.versions import (
-    File,
-    kind_of,
-    name_of,
-)
-from flota.v1 import features
-from flota.v1.objects_pb2 import Config, Secret
-from flota.v1.reverse_proxy import (
+from flota.model import features
+from flota.model.routes.reverse_proxy import (
     CERTIFICATE,
     DNS,
     EAB,
@@ -51,6 +40,17 @@ from flota.v1.reverse_proxy import (
     is_user,
     users_of,
 )
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import AlreadyExists, InvalidArgument
+from flota.specs.errors import SpecError
+from flota.specs.ownership import BACKUP_SECRET, HOOK_SERVICE
+from flota.specs.routing.definitions import read_file
+from flota.specs.versions import (
+    File,
+    kind_of,
+    name_of,
+)
+from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, Version
 

@@ -16,7 +16,7 @@ from flota.manager.access.traffic_rights import check_cluster_stays_reachable
 from flota.manager.access.volume_rights import label_new_volumes
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
-from flota.manager.operations import runs
+from flota.manager.operations import gate_status, runs, update_status
 from flota.manager.operations.admission import check_enforceable, check_known_to_all, check_ports_free
 from flota.manager.operations.backup_targets import require_targets
 from flota.manager.operations.load import keep_scale, scale_rollback_target
@@ -43,8 +43,11 @@ from flota.manager.operations.signatures import check_signed
 from flota.manager.operations.slice_meaning import record_slice_meaning
 from flota.manager.operations.spec_limits import check_size, check_template_work
 from flota.manager.operations.volumes import check_volume_options
-from flota.manager.orchestrator.model import gate_status, update_status
 from flota.manager.store import Transaction, tasks_of
+from flota.model.error_reasons import Reason
+from flota.model.generated_names import made_up_name
+from flota.model.networks.port_ranges import port_ranges
+from flota.model.task_states import REPLICAS, is_wanted
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unsupported
 from flota.specs import passwords
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, mode_of, omits_defaults, with_defaults
@@ -65,13 +68,9 @@ from flota.specs.services.service_tasks import (
     is_outdated,
     is_scheduled,
 )
-from flota.v1.error_reasons import Reason
-from flota.v1.generated_names import made_up_name
 from flota.v1.objects_pb2 import Service
-from flota.v1.port_ranges import port_ranges
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
-from flota.v1.task_states import REPLICAS, is_wanted
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
 _LARGEST_AS_GIVEN = 256 << 10

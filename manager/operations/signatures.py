@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 
 from flota.manager.store import Transaction
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.rules.images import COSIGN_PREDICATE, comes_from, same_registry
 from flota.specs.services.task_images import images_of, reference_of, variants_of
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetSignaturesResponse
 from flota.v1.specs_pb2 import ClusterSpec, RequiredSignature, ServiceSpec
 from flota.v1.types_pb2 import Mount

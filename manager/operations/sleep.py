@@ -5,9 +5,9 @@ from collections.abc import Iterable
 
 from flota.manager.clock import timestamp
 from flota.manager.store import Transaction
+from flota.model.task_states import RELEASE_SLOT, is_terminal
 from flota.specs.rollout.updates import is_paused
 from flota.specs.services.service_tasks import is_idle
-from flota.v1.task_states import RELEASE_SLOT, is_terminal
 from flota.v1.types_pb2 import UpdateStatus
 
 _MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)

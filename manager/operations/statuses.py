@@ -7,6 +7,7 @@ that runs two at a time thus shows as in Docker: `2/2 (3/10 completed)`.
 from collections.abc import Callable, Collection
 
 from flota.manager.availability import is_overdue
+from flota.model.task_states import is_replica
 from flota.specs.defaults import mode_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import (
@@ -20,7 +21,6 @@ from flota.specs.services.service_tasks import (
 )
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeState, TaskState
 
 

@@ -1,6 +1,6 @@
 """Changes the swarm's address pools, and requests the renumbering of networks, inside a transaction.
 
-Only the allocator chooses subnets (allocator/networks.py). Requests that it could not fulfil are refused here.
+Only the allocator chooses subnets (ipam/networks.py). Requests that it could not fulfil are refused here.
 """
 
 from collections.abc import Sequence
@@ -9,6 +9,7 @@ from ipaddress import IPv4Network, ip_interface, ip_network
 from flota.manager.operations.address_capacity import capacity, use_of
 from flota.manager.operations.rules import check_pools
 from flota.manager.store import Transaction
+from flota.model.networks.address_ranges import Range, collapsed, parsed, ranges_of
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.networks.subnets import (
     Pools,
@@ -21,7 +22,6 @@ from flota.specs.networks.subnets import (
     why_unusable,
 )
 from flota.specs.node_names import node_name
-from flota.v1.address_ranges import Range, collapsed, parsed, ranges_of
 from flota.v1.control_pb2 import SubnetChange
 from flota.v1.objects_pb2 import Cluster, Network
 from flota.v1.types_pb2 import IpamConfig

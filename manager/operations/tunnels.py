@@ -1,9 +1,9 @@
 """Checks whether the tunnels between nodes can be turned on."""
 
 from flota.manager.store import Transaction
+from flota.model.networks.node_reach import has_tunnels, is_inside
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.node_names import node_name
-from flota.v1.node_reach import has_tunnels, is_inside
 from flota.v1.types_pb2 import NodeTunnels
 
 

@@ -11,8 +11,8 @@ from random import Random
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
+from flota.manager.operations import update_status
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
-from flota.manager.orchestrator.model import update_status
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import is_gone, is_news_for_tasks
 from flota.manager.orchestrator.readiness import task_ports
@@ -22,11 +22,11 @@ from flota.manager.quorums import peer_services
 from flota.manager.store import Event, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.model.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.specs.rollout.lifecycle import awaits_ports, classify
 from flota.specs.rollout.slots import is_global
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
 
 # Services decided together, so that one transaction can carry many small decisions.
 _SERVICE_BATCH_SIZE = 100

@@ -10,19 +10,19 @@ from itertools import islice
 
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, seconds
+from flota.manager.eligibility.failures import FAILURES_COUNT_FOR
 from flota.manager.orchestrator.model.task_history import limit_for
 from flota.manager.orchestrator.moves.relocation import failed_to_move
 from flota.manager.orchestrator.update.verdicts import first_new_task
-from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.time_slicing import do_at_once
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.model.task_states import is_one_off, is_terminal
 from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.sort_keys import creation_order, slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_one_off, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 # Seconds for which deletions are batched. Deletions are not urgent.

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
-from flota.manager.orchestrator.model import update_status
+from flota.manager.operations import update_status
 from flota.manager.orchestrator.model.decisions import Decision, Key, World
 from flota.manager.orchestrator.model.task_version import updated_in_place
 from flota.manager.orchestrator.modes import global_services, jobs, maintenance, one_offs, replicated, runs
@@ -20,10 +20,10 @@ from flota.manager.orchestrator.rollout import dependencies, gate
 from flota.manager.orchestrator.supervision.lost_nodes import returned
 from flota.manager.orchestrator.supervision.slots import drop
 from flota.manager.store import ReadTables
+from flota.model.task_states import ORCHESTRATED, is_wanted, of_kinds
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.services.service_tasks import STOP, is_asleep, is_idle, is_job, is_outdated, is_scheduled, place_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import ORCHESTRATED, is_wanted, of_kinds
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 _MODES = {

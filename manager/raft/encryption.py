@@ -21,9 +21,9 @@ from pathlib import Path
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from flota.base.durable_files import write_durably
-from flota.base.format_versions import Unreadable, existing, json_text, parse_json
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import write_durably
+from flota.base.files.format_versions import Unreadable, existing, json_text, parse_json
+from flota.base.files.path_checks import exists
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 
 _NONCE = 12

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import structlog
 
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.path_checks import exists
 from flota.manager.raft.encryption import KEYS, KeyRing
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from cryptography.exceptions import InvalidTag
 
-from flota.base.complete_io import matching
-from flota.base.durable_files import sync_directory
-from flota.base.format_versions import release
-from flota.base.path_checks import exists
-from flota.base.small_files import write_all
+from flota.base.files.complete_io import matching
+from flota.base.files.durable_files import sync_directory
+from flota.base.files.format_versions import release
+from flota.base.files.path_checks import exists
+from flota.base.files.small_files import write_all
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import CURE, VERSION, checked_key, encode_record, read_record

@@ -27,16 +27,16 @@ import grpc.aio
 from flota.base import deadlines
 from flota.base.background import TaskGroup, cancel
 from flota.base.backoff import Backoff
-from flota.base.line_sharing import MAX_QUEUE_TIME
+from flota.base.traffic.line_sharing import MAX_QUEUE_TIME
 from flota.manager.raft.round_trips import RoundTrips
 from flota.manager.raft.snapshot_transfer import chunks_of
 from flota.manager.raft.transport_service import Receiver, TransportServicer
+from flota.model.error_reasons import Reason
+from flota.model.features import LEVEL
 from flota.rpc.calls import reply
 from flota.rpc.connecting import hangs
 from flota.rpc.errors import FailedPrecondition, Unavailable, error_from
 from flota.rpc.hung_peers import failing_if_hung
-from flota.v1.error_reasons import Reason
-from flota.v1.features import LEVEL
 from flota.v1.raft_pb2 import (
     Member,
     MemberHistory,

@@ -11,6 +11,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.base.background import to_the_end
 from flota.manager.clock import timestamp
+from flota.manager.homes.states import lineages
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import repository_of
@@ -21,7 +22,6 @@ from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.jobs import NODE_SERVICE
 from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.rediscovery import common_serial
-from flota.manager.volumes.states import lineages
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.specs.node_names import node_name

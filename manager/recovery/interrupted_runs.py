@@ -5,13 +5,13 @@ import copy
 from flota.manager.clock import timestamp
 from flota.manager.operations import runs
 from flota.manager.store import Transaction
+from flota.model.task_states import RELEASE_SLOT, is_one_off, is_terminal
 from flota.specs.errors import BadValue
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.store_pb2 import StoreSnapshot
-from flota.v1.task_states import RELEASE_SLOT, is_one_off, is_terminal
 from flota.v1.types_pb2 import RestartPolicy, TaskState
 
 _UNKNOWN = "outcome unknown: it was active in the backup from which the swarm was recovered"

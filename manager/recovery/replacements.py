@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping, MutableSequence
 from flota.manager.operations import Operation
 from flota.manager.operations.services import update_service
 from flota.manager.store import Transaction
+from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.constraints import Constraint, parse
 from flota.stacks.records import pack, unpack
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import is_terminal
 
 # Maps a lowercased constraint that names a lost node to the id or hostname of the replacement node.
 Renames = Mapping[Constraint, str]

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from flota.manager.eligibility.demand import Binding, Demand
+from flota.manager.eligibility.filters import explain, first_refusal
+from flota.manager.eligibility.nodes import NodeInfo
 from flota.manager.orchestrator.model.tasks import new_task
-from flota.manager.scheduler.demand import Binding, Demand
-from flota.manager.scheduler.filters import explain, first_refusal
 from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of
-from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.scheduler.placement import Group, Outcome, Placement
 from flota.manager.store import ReadTables
 from flota.specs.recovery import replacement_of

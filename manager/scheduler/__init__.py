@@ -1,1 +1,1 @@
-"""Chooses a node for each task: filters, placement preferences, ranking. The rules are pure."""
+"""Chooses a node for each task: placement preferences and ranking. The rules are pure."""

@@ -6,9 +6,10 @@ It accounts for its choices in the scheduler's `NodeSet`, and commits nothing.
 from dataclasses import replace
 
 from flota.manager.clock import Clock
+from flota.manager.eligibility.demand import Demand, bound_volumes, followed_volumes, reserves_resources
+from flota.manager.eligibility.filters import first_refusal
+from flota.manager.homes.placement import homes, maintenance
 from flota.manager.scheduler.booting_nodes import BootingNodes
-from flota.manager.scheduler.demand import Demand, bound_volumes, followed_volumes, reserves_resources
-from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.flapping import avoided_by, avoiding
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.placement import Group, Outcome
@@ -16,13 +17,12 @@ from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.replacement_fit import predecessor, stops_first
 from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import ReadTables
-from flota.manager.volumes.placement import homes, maintenance
+from flota.model.task_states import is_maintenance, is_one_off
+from flota.model.volumes.volume_moves import outlasts_drain
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Task
 from flota.v1.reboots_pb2 import NodeReboot
-from flota.v1.task_states import is_maintenance, is_one_off
 from flota.v1.types_pb2 import Mount, NodeAvailability, TaskState
-from flota.v1.volume_moves import outlasts_drain
 
 _WANTED = TaskState.TASK_STATE_RUNNING
 

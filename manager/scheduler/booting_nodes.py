@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
-from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.eligibility.nodes import NodeSet
 from flota.v1.objects_pb2 import Node, Task
 
 # More nodes are expected for BOOT_GAP seconds after each boot, and for at most MAX_WAIT seconds after the first.

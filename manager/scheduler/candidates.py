@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from random import Random
 
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import Checks, passing, static_checks
-from flota.manager.scheduler.nodes import NodeInfo, NodeSet
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.filters import Checks, passing, static_checks
+from flota.manager.eligibility.nodes import NodeInfo, NodeSet
 from flota.v1.objects_pb2 import Node
 
 _NODE_LABEL = "node.labels."

@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.nodes import NodeSet
 from flota.manager.store import ReadTables
+from flota.model.task_states import is_canary
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_canary
 
 _NONE: frozenset[str] = frozenset()
 

@@ -19,20 +19,20 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.base.background import TaskGroup
 from flota.base.fairness import round_robin
 from flota.manager.clock import Clock, seconds, timestamp
+from flota.manager.eligibility.demand import reserves_resources
+from flota.manager.eligibility.nodes import NodeInfo
+from flota.manager.homes.placement import home_writes, homes
 from flota.manager.scheduler.assignment import Assigner
 from flota.manager.scheduler.booting_nodes import BootingNodes
-from flota.manager.scheduler.demand import reserves_resources
 from flota.manager.scheduler.flapping import has_time
 from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
-from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.scheduler.placement import Outcome, Placed, Why
 from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.replacement_fit import Successions, waits_for_addresses
 from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.time_slicing import go_through, sorted_in_steps
-from flota.manager.volumes.placement import home_writes, homes
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name

@@ -2,7 +2,7 @@
 
 from prometheus_client import Counter, Histogram
 
-from flota.base.counters import start_at_zero
+from flota.base.metrics.counters import start_at_zero
 
 LATENCY = Histogram(
     "flota_scheduler_latency_seconds",

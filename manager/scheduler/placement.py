@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any
 
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.filters import Causes, dynamic_checks, explain_with_causes, first_refusal, passing
+from flota.manager.eligibility.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.candidates import CandidateCache, Zone
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import Causes, dynamic_checks, explain_with_causes, first_refusal, passing
-from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.score import Scorer
 from flota.specs.limits import DEFAULT_REPLICAS_PER_NODE
 from flota.v1.types_pb2 import GenericResource

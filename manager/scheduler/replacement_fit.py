@@ -6,11 +6,11 @@ than their predecessors hold, the node's free capacity is therefore promised to 
 
 from collections.abc import Callable
 
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import explain, first_refusal, fits_after
-from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.filters import explain, first_refusal, fits_after
+from flota.manager.eligibility.nodes import NodeSet
 from flota.manager.store import ReadTables
-from flota.v1.network_options import keeps_address
+from flota.model.networks.network_options import keeps_address
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 

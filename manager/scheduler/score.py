@@ -11,9 +11,9 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.nodes import NodeInfo, NodeSet, fullness
 from flota.manager.scheduler.candidates import Candidates, Zone
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.nodes import NodeInfo, NodeSet, fullness
 from flota.manager.scheduler.shared_fate import SharedFate
 
 # The penalty of a node that could not hold the task even if it were empty. No number of failures is worse.

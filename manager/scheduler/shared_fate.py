@@ -6,9 +6,9 @@ Such a service has no spread of its own. By load alone, an empty node would get 
 import math
 from collections import Counter
 
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.candidates import Candidates, Zone
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 
 # Up to this multiple of the mean load, the term outranks the load of a node that is not full.
 _LOAD_TOLERANCE = 1.2

@@ -9,6 +9,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from flota.manager.store import references, summaries
+from flota.model import features
+from flota.model.networks.port_ranges import port_ranges
+from flota.model.routes.reverse_proxy import PURPOSE, place_of
+from flota.model.task_states import is_maintenance, is_terminal, task_name
+from flota.model.volumes.volume_moves import is_moving, is_unfinished
 from flota.specs.constraints import affinities_of
 from flota.specs.image_ownership import image_key
 from flota.specs.ownership import SHARED, STACK
@@ -19,7 +24,6 @@ from flota.specs.syntax.traefik import traefik_labels
 from flota.specs.versions import OBJECT
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.specs.volumes.writers import lasting_volumes
-from flota.v1 import features
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
@@ -36,16 +40,12 @@ from flota.v1.objects_pb2 import (
     Task,
     VolumeHome,
 )
-from flota.v1.port_ranges import port_ranges
 from flota.v1.problems_pb2 import PastProblem, Problem
-from flota.v1.reverse_proxy import PURPOSE, place_of
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import DeployQueue, Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
-from flota.v1.task_states import is_maintenance, is_terminal, task_name
 from flota.v1.types_pb2 import TaskState
-from flota.v1.volume_moves import is_moving, is_unfinished
 
 StoreObject = (
     Node

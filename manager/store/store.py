@@ -28,7 +28,7 @@ from flota.manager.store.tables import Table
 from flota.manager.store.transaction import M, Transaction
 from flota.manager.store.unknown_kinds import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
-from flota.v1 import features
+from flota.model import features
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack

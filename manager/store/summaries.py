@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple, TypeVar
 
 from flota.manager.store import volume_summaries
+from flota.model.task_states import slot_name
 from flota.specs.git_sync import state_of
 from flota.specs.notifications import is_heartbeat
 from flota.specs.ownership import STACK
@@ -19,7 +20,6 @@ from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task, VolumeHome
-from flota.v1.task_states import slot_name
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
 
 T = TypeVar("T")

@@ -9,6 +9,7 @@ from typing import Generic, Protocol, TypeVar
 
 from flota.manager.memory_usage import MemoryUsage
 from flota.manager.store.schema import Kind, StoreObject
+from flota.model.task_states import TaskKind, of_kinds
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import (
@@ -25,7 +26,6 @@ from flota.v1.objects_pb2 import (
 )
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun
-from flota.v1.task_states import TaskKind, of_kinds
 
 M = TypeVar("M", bound=StoreObject)
 

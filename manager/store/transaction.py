@@ -11,10 +11,10 @@ from flota.manager.clock import timestamp
 from flota.manager.memory_usage import MemoryUsage
 from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, word_of, wrap_into
 from flota.manager.store.tables import Table
+from flota.model.features import Feature, refusal, supports
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
-from flota.v1.features import Feature, refusal, supports
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import (

@@ -1,8 +1,5 @@
-"""Volumes on the leader (docs/internals/volumes.md). Each folder imports only those above it.
+"""Volumes on the leader (docs/internals/volumes.md). Each folder imports only manager/homes and those above it.
 
-states/     what the nodes have of a volume
-placement/  where a task must run to find its data
-preflight/  warnings before a service changes
 tracking/   keeps the stored homes up to date
 leases/     ends a writer that the managers cannot reach
 handover/   gives volumes a new home

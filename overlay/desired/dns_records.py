@@ -22,8 +22,8 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import cache, lru_cache
 from typing import NamedTuple, TypeVar
 
+from flota.model.ids import container_id
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
-from flota.v1.ids import container_id
 from flota.v1.types_pb2 import EndpointSpec, PortConfig
 
 T = TypeVar("T")

@@ -13,11 +13,11 @@ from functools import lru_cache
 from random import Random
 from typing import TypeVar
 
+from flota.model.links import parse_link
+from flota.model.networks.network_options import CEDED_CLAIM, DNS_CACHE_TIMEOUT, DNS_TTL
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.dns_records import NameTable, Stacks, names_of_all_tasks, virtual_addresses
 from flota.overlay.dns import wire
-from flota.v1.links import parse_link
-from flota.v1.network_options import CEDED_CLAIM, DNS_CACHE_TIMEOUT, DNS_TTL
 from flota.v1.objects_pb2 import Task
 
 T = TypeVar("T")

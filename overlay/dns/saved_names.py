@@ -10,7 +10,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.base.format_versions import Unreadable, parse_message
+from flota.base.files.format_versions import Unreadable, parse_message
 from flota.overlay.desired.assignments import KINDS, Model
 from flota.v1.dispatcher_pb2 import AssignmentChange, AssignmentsMessage
 

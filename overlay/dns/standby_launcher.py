@@ -9,8 +9,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base import child
 from flota.base.deadlines import STANDBY_DNS_TIMEOUT, STOP_EXTENSION
+from flota.base.processes import child
 
 
 class StandbyLauncher:

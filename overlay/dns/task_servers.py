@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 
+from flota.model.task_states import is_canary, is_replica
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver, links_of
@@ -15,7 +16,6 @@ from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_s
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_canary, is_replica
 
 
 class TaskServers:

@@ -8,12 +8,12 @@ import socket
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
 
+from flota.model.networks.node_ports import MAX_BYPASSED_RANGES, TCP, UDP
 from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.firewall.closed_ports import Packet, closed_ports, iptables_chains, nftables_chains, ranges
 from flota.overlay.firewall.dropping_chains import Json
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.netlink import RouteSocket
-from flota.v1.node_ports import MAX_BYPASSED_RANGES, TCP, UDP
 from flota.v1.objects_pb2 import BypassedPorts
 
 _MAX_ADDRESSES = 4

@@ -26,8 +26,9 @@ from typing import NamedTuple
 
 import structlog
 
-from flota.base import blocking_programs, conditions
+from flota.base import conditions
 from flota.base.conditions import Code
+from flota.base.processes import blocking_programs
 from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.desired.tunnel_keys import PORTS
 from flota.overlay.errors import KernelRefused

@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass, field
 from ipaddress import ip_interface
 from pathlib import Path
 
-from flota.base.sysctl_files import sysctl_files
+from flota.base.files.sysctl_files import sysctl_files
 from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.firewall import rules as firewall
 from flota.overlay.kernel import libnftables, namespaces

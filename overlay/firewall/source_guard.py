@@ -16,13 +16,13 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 from typing import NamedTuple
 
+from flota.model.networks.mac_addresses import mac_of
+from flota.model.networks.packed_addresses import packed_address
 from flota.overlay.addresses import NODE_MAC_PREFIX, port_name
 from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel import libnftables, namespaces, nf_tables
 from flota.overlay.kernel import nft_messages as nft
-from flota.v1.mac_addresses import mac_of
 from flota.v1.objects_pb2 import Network
-from flota.v1.packed_addresses import packed_address
 
 _NO_DETOUR = "flota-no-detour"
 # Keep tasks from reaching each other through the gateway. Receivers treat frames with the gateway's MAC as traffic from

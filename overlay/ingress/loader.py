@@ -14,6 +14,8 @@ from itertools import chain
 from pathlib import Path
 from random import Random
 
+from flota.model.networks.network_options import is_encrypted
+from flota.model.networks.port_ranges import PortRange, host_mode_ports, port_ranges
 from flota.overlay.addresses import network_namespace, version_of
 from flota.overlay.desired import published_ports as publish
 from flota.overlay.desired.node_state import DesiredState
@@ -29,9 +31,7 @@ from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks.segments import Uplink, Uplinks
-from flota.v1.network_options import is_encrypted
 from flota.v1.objects_pb2 import Task
-from flota.v1.port_ranges import PortRange, host_mode_ports, port_ranges
 from flota.v1.types_pb2 import PortConfig
 
 # The range for host-mode ports that specify no number. The routing mesh uses lower ports.

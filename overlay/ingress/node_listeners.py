@@ -6,10 +6,10 @@ from collections.abc import Set
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
+from flota.model.networks.listening_ports import EPHEMERAL_PORTS
+from flota.model.networks.node_ports import TCP, UDP
 from flota.overlay.kernel import sock_diag
-from flota.v1.listening_ports import EPHEMERAL_PORTS
-from flota.v1.node_ports import TCP, UDP
 from flota.v1.objects_pb2 import NodeListener
 
 _SYSTEMD = "systemd"

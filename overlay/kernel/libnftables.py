@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from flota.base.small_files import write_all
+from flota.base.files.small_files import write_all
 from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel.nf_tables import MAX_CLOSING, closer
 

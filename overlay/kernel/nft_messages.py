@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from flota.v1.packed_addresses import packed_address
+from flota.model.networks.packed_addresses import packed_address
 
 HEADER = struct.Struct("=IHHII")
 ACKNOWLEDGE = 0x4  # NLM_F_ACK

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base import small_files
+from flota.base.files import small_files
 
 _NET = Path("/proc/thread-self/net")
 # Reading one of _TABLES takes a millisecond, because the kernel scans the sockets of all namespaces. The _COUNTS files

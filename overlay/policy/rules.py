@@ -10,10 +10,10 @@ import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from flota.model.networks.mac_addresses import mac_of
+from flota.model.networks.network_policy import Entry, parse_entry
 from flota.overlay.addresses import NODE_MAC_PREFIX
 from flota.v1.dispatcher_pb2 import NetworkPeer
-from flota.v1.mac_addresses import mac_of
-from flota.v1.network_policy import Entry, parse_entry
 
 TABLE = "flota-policy"
 # The maximum number of (sender, port) counters that the kernel keeps between two readings.

@@ -17,6 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from flota.model.networks.network_options import is_encrypted
+from flota.model.networks.network_policy import has_net_admin
 from flota.overlay.addresses import task_namespace, uplink_index, version_of
 from flota.overlay.desired.forwarding import Forwarding
 from flota.overlay.desired.underlay import Underlay, versions
@@ -34,8 +36,6 @@ from flota.overlay.tasks.interfaces import InterfacePlan
 from flota.overlay.vxlan.renumbering import layout
 from flota.overlay.vxlan.segment import Segment
 from flota.overlay.wireguard.mesh import Tunnels
-from flota.v1.network_options import is_encrypted
-from flota.v1.network_policy import has_net_admin
 from flota.v1.objects_pb2 import Network, Task
 
 

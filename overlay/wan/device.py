@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.base.wall_time import wall_time
+from flota.model.networks.node_reach import TUNNEL_PORT, probe_address_of, tunnel_address_of
 from flota.overlay.desired.tunnel_keys import SMALLEST_MTU_IPV6, OwnKeys
 from flota.overlay.firewall.rules import WAN_PREFIX
 from flota.overlay.kernel import namespaces
@@ -32,7 +33,6 @@ from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.own_addresses import source_toward
 from flota.overlay.wan.links import Seen, Setting
 from flota.overlay.wireguard.programs import KERNEL, STDIN, Programs, run, write_secret
-from flota.v1.node_reach import TUNNEL_PORT, probe_address_of, tunnel_address_of
 from flota.v1.types_pb2 import TunnelKey
 
 # The keepalive interval in seconds. It keeps a router's NAT mapping open while no worker sends probes.

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from flota.model.networks.node_addresses import node_address
+from flota.model.networks.node_reach import tunnel_address_of
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.underlay import Underlay
@@ -18,8 +20,6 @@ from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import PROBE_EVERY, Links, wan_mtu
-from flota.v1.node_addresses import node_address
-from flota.v1.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import NodeReach
 
 # Seconds between polls while a new peer is about to answer.

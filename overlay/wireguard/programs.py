@@ -9,8 +9,8 @@ from pathlib import Path
 
 import structlog
 
-from flota.base import blocking_programs
-from flota.base.memory_budgets import TUNNELS, within
+from flota.base.processes import blocking_programs
+from flota.base.processes.memory_budgets import TUNNELS, within
 from flota.overlay.errors import KernelRefused
 from flota.overlay.wireguard.wireguard_go import enlarge_buffers, steer
 

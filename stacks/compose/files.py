@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from flota.model.text_files import NOT_TEXT, decoded
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.tree import SourceLocation
 from flota.stacks.errors import ComposeError
-from flota.v1.text_files import NOT_TEXT, decoded
 
 MAX_BYTES = 16 << 20
 # The reason why reading files is forbidden; empty if it is allowed.

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
+from flota.model.networks.network_options import HOST, PREDEFINED
 from flota.specs.errors import SpecError
 from flota.specs.findings import Severity
 from flota.specs.rules.names import check_alias
@@ -11,7 +12,6 @@ from flota.stacks.compose.value_warnings import note
 from flota.stacks.model import Stack
 from flota.stacks.translation.host_network import conflicts
 from flota.stacks.translation.names import scoped
-from flota.v1.network_options import HOST, PREDEFINED
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackSpec
 

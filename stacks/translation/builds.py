@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from flota.model.platforms import architecture_in
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
 from flota.specs.errors import did_you_mean
 from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote
@@ -14,7 +15,6 @@ from flota.stacks.compose.finalization import name_built_images
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation, copy
 from flota.stacks.translation.objects import data_of
-from flota.v1.platforms import architecture_in
 
 # Keys that are passed to the builder.
 _KNOWN = frozenset(

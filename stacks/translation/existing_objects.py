@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import copy
 
+from flota.model.networks.network_options import ENCRYPTED_OPTION
 from flota.specs.services.task_images import variants_of
 from flota.stacks.translation.names import IMAGE
 from flota.stacks.translation.to_compose import own_labels
-from flota.v1.network_options import ENCRYPTED_OPTION
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 
 

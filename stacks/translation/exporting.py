@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.model.networks.network_options import PREDEFINED
 from flota.specs.versions import name_of
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.to_compose import (
@@ -23,7 +24,6 @@ from flota.stacks.translation.to_compose import (
     unsupported,
     volume_tree,
 )
-from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Config, Network
 from flota.v1.specs_pb2 import ServiceSpec
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from flota.model.networks.network_options import HOST, NONE
 from flota.specs.findings import Finding, Severity
 from flota.specs.networks.shared_mode import is_shared
 from flota.specs.syntax.security_options import security_options
@@ -15,7 +16,6 @@ from flota.stacks.compose.tree import Map
 from flota.stacks.translation.gpus import is_gpu, overridden_gpus
 from flota.stacks.translation.locations import place_of
 from flota.stacks.translation.scheduling import SPREAD_OVER_NODES
-from flota.v1.network_options import HOST, NONE
 
 _MACHINE = "it applies only to standalone containers"
 _KERNEL = "tasks have no such setting"

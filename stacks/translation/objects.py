@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from flota.model.networks.network_options import MTU_OPTION
+from flota.model.text_files import warning_of_mark
 from flota.specs.findings import Severity
 from flota.specs.ineffective import clean_overlay
 from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
@@ -16,9 +18,7 @@ from flota.stacks.fields import GENERATE
 from flota.stacks.translation.names import labels, object_name
 from flota.stacks.translation.spec_errors import FILE, NETWORK, refusing
 from flota.stacks.versions import GENERATED
-from flota.v1.network_options import MTU_OPTION
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
-from flota.v1.text_files import warning_of_mark
 from flota.v1.types_pb2 import Annotations, IpamConfig
 
 # Options of a bridge with their default values. An overlay network behaves in the same way.

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from posixpath import normpath
 
+from flota.model.volumes.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
 from flota.specs.findings import DATA_FOLDER_NOT_COPIED, Finding, Severity
 from flota.specs.rules.templates import escaped
 from flota.stacks.compose.canonical.mounts import RelativeSource
@@ -36,7 +37,6 @@ from flota.stacks.translation.names import scoped
 from flota.stacks.translation.stack import translate
 from flota.v1.following_pb2 import DeployedStorage
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
 
 # Names that look like files. If such a path is missing, a volume must not replace it, because a volume is a directory.
 _FILE_NAME = re.compile(

@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Mapping
 
+from flota.model.networks.network_options import NONE, PREDEFINED
+from flota.model.networks.network_policy import parse_entry
+from flota.model.routes.reverse_proxy import AUTH_ONLY
 from flota.specs.constraints import split as split_constraint
 from flota.specs.container_settings import health_test_warning
 from flota.specs.errors import within
@@ -39,9 +42,6 @@ from flota.stacks.translation.objects import config_spec, network_spec, secret_s
 from flota.stacks.translation.ordering import CONDITIONS, Cycle, in_order
 from flota.stacks.translation.scheduling import set_deploy
 from flota.stacks.translation.spec_errors import SERVICE, refusing
-from flota.v1.network_options import NONE, PREDEFINED
-from flota.v1.network_policy import parse_entry
-from flota.v1.reverse_proxy import AUTH_ONLY
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, RestartPolicy
 

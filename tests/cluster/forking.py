@@ -28,7 +28,7 @@ from pkgutil import iter_modules
 from tempfile import TemporaryFile
 from typing import IO, Any, NoReturn
 
-from flota.base.own_memory import set_command_line
+from flota.base.processes.own_memory import set_command_line
 from flota.lab import kernel
 from flota.lab.machine import environment
 

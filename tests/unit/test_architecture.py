@@ -20,7 +20,9 @@ FOLDERS = {f"flota.{init.parent.name}": init.parent.resolve() for init in ROOT.g
 # The other packages that each package may import. The table in docs/architecture.md lists the same.
 MAY_IMPORT = {
     "flota.v1": set(),
+    "flota.model": {"flota.v1"},
     "flota.base": {"flota.v1"},
+    "flota.integrations": {"flota.base", "flota.v1"},
     "flota.rpc": {"flota.v1"},
     "flota.specs": {"flota.templates", "flota.v1"},
     "flota.stacks": {"flota.specs", "flota.v1"},
@@ -41,7 +43,10 @@ MAY_IMPORT = {
 for package, below in MAY_IMPORT.items():
     if package == "flota.rpc" or "flota.rpc" in below:
         below.add("flota.base")
-
+    if "flota.v1" in below:
+        below.add("flota.model")
+for package in ("flota.checkout", "flota.cli", "flota.manager", "flota.worker"):
+    MAY_IMPORT[package].add("flota.integrations")
 
 # Commands that run another front end.
 ALSO = {
@@ -58,22 +63,14 @@ LAYERS = {
         memory_usage
         clock timers time_slicing store raft routing autolock availability task_status watch_loop loop_health hang_timer
         keyed_controller confirmations quorums
-        ca access bootstrap
-        scheduler.demand scheduler.failures scheduler.network_partitions scheduler.nodes scheduler.affinity
-        scheduler.filters scheduler.eligibility
-        volumes.states volumes.placement volumes.preflight scheduler
-        orchestrator.model.decision_log orchestrator.model.update_status orchestrator.model.gate_status
-        allocator.addresses allocator.networks
-        controllers.acme.dns_command controllers.acme.certificate_info controllers.acme.settings
-        controllers.acme.internal_ca
+        ca access bootstrap eligibility homes.states homes.placement homes.preflight homes scheduler ipam certificates
         operations changes allocator
         orchestrator.model orchestrator.readiness.guess orchestrator.readiness orchestrator.supervision
         orchestrator.moves orchestrator.update orchestrator.rollout orchestrator.modes orchestrator
         dispatcher nodecalls logbroker
         volumes.tracking volumes.leases volumes.handover volumes.copies volumes.moves volumes.backups volumes.commands
         volumes recovery
-        controllers.reboots findings controllers
-        problems controllers.notifications control metrics
+        findings controllers problems alerts control metrics
         stored_times clock_steps migrations leader_loops leadership process __main__
     """.split(),  # noqa: SIM905
     "flota.overlay": """
@@ -83,8 +80,7 @@ LAYERS = {
         task_lifecycle network dns_standby
     """.split(),  # noqa: SIM905
     "flota.worker": """
-        chroot labels metrics overlayfs private_directories engine_events engine_metrics kept_packages
-        saved_conditions saved_networks agent logs images.json_documents images.config
+        files labels metrics engine_events agent logs images.json_documents images.config
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
         runtime.network_shares runtime.user_namespace
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers
@@ -93,9 +89,7 @@ LAYERS = {
         volumes.transfer.system volumes.transfer.tree volumes.transfer.attributes volumes.unreadable_files
         volumes.failure_marks volumes.held_disk volumes.write_errors volumes.store volumes.leases
         runtime volumes tasks disk restore_tests building calls standalone
-        floating_addresses local_failure_detection container_metrics handover
-        load_reports memory kernel_settings host_checks take_overs node_checks disk_facts cluster_components
-        process __main__
+        host cluster process __main__
     """.split(),  # noqa: SIM905
 }
 
@@ -218,6 +212,21 @@ def test_there_are_no_import_cycles() -> None:
     graphlib.TopologicalSorter(graph).prepare()
 
 
+@pytest.mark.parametrize("package", ["flota.base", "flota.client", "flota.manager", "flota.model"])
+def test_the_folders_of_a_package_import_each_other_in_no_cycle(package: str) -> None:
+    graph: dict[str, set[str]] = {}
+    for module, file in modules().items():
+        if module.startswith(f"{package}."):
+            folder = module.split(".")[2]
+            imported = {name.split(".")[2] for name in imports_of(file) if package_of(name) == package}
+            graph.setdefault(folder, set()).update(imported - {folder})
+    graphlib.TopologicalSorter(graph).prepare()
+
+
+def test_proto_has_only_schemas_and_generated_code() -> None:
+    assert [file.name for file in (ROOT / "proto").rglob("*.py") if "_pb2" not in file.name] == ["__init__.py"]
+
+
 def test_tests_do_not_import_benchmarks() -> None:
     """Benchmarks use the tests' support modules, so code that both need belongs in tests/."""
     imports = re.compile(r"^ *(from|import) bench\b", re.MULTILINE)
@@ -286,8 +295,8 @@ LIFECYCLE_FLAGS = {
 
 
 def test_only_the_life_cycle_uses_the_flags_of_a_task() -> None:
-    # Workers produce the reports, and flota.v1 defines which tasks get traffic.
-    exempt = ("flota.worker", "flota.v1", "flota.specs.rollout.lifecycle", "flota.specs.rollout.monitoring")
+    # Workers produce the reports, and flota.model defines which tasks get traffic.
+    exempt = ("flota.worker", "flota.model", "flota.specs.rollout.lifecycle", "flota.specs.rollout.monitoring")
     uses = re.compile(
         rf"(?<!update)(?<!Task)\.({'|'.join(LIFECYCLE_FLAGS)})\b|\b(status\.unready|container\.unhealthy)\b"
     )
@@ -342,7 +351,7 @@ PLACEMENT_QUESTIONS = {
 
 
 def test_only_the_scheduler_says_whether_a_service_may_run_on_a_node() -> None:
-    """All other code asks scheduler/eligibility.py."""
+    """All other code asks eligibility/eligibility.py."""
     parts = {f"flota.specs.constraints.{name}" for name in ("placement_selects", "constraints_hold", "is_admitted")}
     users = {f"{file.parent.name}/{file.stem}" for file in modules().values() if parts & imports_of(file)}
-    assert users == {"scheduler/filters", *" ".join(PLACEMENT_QUESTIONS.values()).split()}
+    assert users == {"eligibility/filters", *" ".join(PLACEMENT_QUESTIONS.values()).split()}

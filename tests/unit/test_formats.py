@@ -1,4 +1,4 @@
-"""Compatibility of every file that flota stores (base/format_versions.py).
+"""Compatibility of every file that flota stores (base/files/format_versions.py).
 
 Unknown fields are preserved. A newer format version is refused with an error that names both releases. An unreadable
 file is never treated as missing.
@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from flota.base.format_versions import Unreadable, parse_message, release
+from flota.base.files.format_versions import Unreadable, parse_message, release
 from flota.cli.failures import CommandFailed
 from flota.cli.take_over.journal import Journal as TakeOverJournal
 from flota.cli.take_over.journal import Journals

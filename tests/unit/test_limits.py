@@ -19,13 +19,13 @@ from typing import Any
 
 import pytest
 
-from flota.base import tars
+from flota.base.files import tars
 from flota.manager.ca.certificates import LARGEST_REQUEST, Signer, create_request, create_root
 from flota.manager.dispatcher import sanitizing
+from flota.model.image_references import ImageReference
 from flota.overlay.dns import wire
 from flota.rpc.errors import InvalidArgument
 from flota.templates import Template, TemplateError, engine
-from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import NodeRole
 from flota.worker.images.errors import BadLayer, RegistryUnavailable

@@ -9,9 +9,9 @@ from functools import cache
 from pathlib import Path
 
 from flota.base import conditions
-from flota.base.format_versions import release
-from flota.base.memory_budgets import total_memory
+from flota.base.files.format_versions import release
 from flota.base.notifier import Notifier
+from flota.base.processes.memory_budgets import total_memory
 from flota.rpc.auth import x509_facts
 from flota.rpc.auth.identity import Identity
 from flota.v1.images_pb2 import HeldImages

@@ -6,7 +6,7 @@ The leader waits longer for a far node. A near node that thrashes and then dies 
 import asyncio
 
 from flota.base.deadlines import SLOW_LINE
-from flota.base.tcp_connections import measure_connections_to
+from flota.base.traffic.tcp_connections import measure_connections_to
 
 
 class Distance:

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from flota.base import small_files
+from flota.base.files import small_files
 from flota.base.wall_time import wall_time_ns
 from flota.v1.objects_pb2 import NodeUsage, TaskMemory
 from flota.v1.types_pb2 import NodePressure

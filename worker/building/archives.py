@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import BinaryIO
 
-from flota.base.tars import BoundedTar
+from flota.base.files.tars import BoundedTar
 from flota.worker.images.attributes import chown, set_time, set_xattr
 from flota.worker.images.chroot_thread import confined
 from flota.worker.images.compression import Damaged, plain

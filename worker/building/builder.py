@@ -16,17 +16,16 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from flota.base.background import cancel, in_thread, to_the_end
+from flota.model.error_reasons import Reason
+from flota.model.host_lines import HOST_GATEWAY
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unavailable, Unsupported
 from flota.specs.dockerfile.parser import DockerfileError, is_standard_syntax, parse
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
 from flota.specs.errors import SpecError
 from flota.specs.rules.container import check_ulimits
-from flota.v1.error_reasons import Reason
-from flota.v1.host_lines import HOST_GATEWAY
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, GetBuildCacheResponse, Image
 from flota.v1.specs_pb2 import ContainerSpec
-from flota.worker import private_directories
 from flota.worker.building import contexts, remote
 from flota.worker.building.cache_mounts import CacheMounts
 from flota.worker.building.client import Client
@@ -34,6 +33,7 @@ from flota.worker.building.executor import Executor
 from flota.worker.building.groups import Group
 from flota.worker.building.run_step import NETWORKS
 from flota.worker.building.steps import Build, Networks
+from flota.worker.files import private_directories
 from flota.worker.images.errors import FULL, as_api_errors
 from flota.worker.images.importing import name_of
 from flota.worker.images.platforms import MachinePlatform

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import BinaryIO
 
 from flota.base.background import in_thread, to_the_end
-from flota.base.complete_io import write_at
+from flota.base.files.complete_io import write_at
+from flota.model.text_files import NOT_TEXT, decoded
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
 from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, BuildQuestion
-from flota.v1.text_files import NOT_TEXT, decoded
 from flota.worker.building import archives, remote
 from flota.worker.building.cache_mounts import CacheMounts, key_of
 from flota.worker.building.client import Client

@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from flota.base.fingerprints import fingerprint
+from flota.base.files.fingerprints import fingerprint
 from flota.v1.local_pb2 import BuildImageRequest
 from flota.worker.images.attributes import set_time
 from flota.worker.images.chroot_thread import confined

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from flota.base.complete_io import read_attribute
-from flota.base.fingerprints import CAPABILITY, capability_of
-from flota.worker.overlayfs import OPAQUE, is_whiteout
+from flota.base.files.complete_io import read_attribute
+from flota.base.files.fingerprints import CAPABILITY, capability_of
+from flota.worker.files.overlayfs import OPAQUE, is_whiteout
 
 _CHUNK = 1 << 20
 _WHITEOUT = ".wh."

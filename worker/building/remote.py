@@ -17,9 +17,9 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from flota.base import memory_budgets
 from flota.base.background import in_thread, to_the_end
-from flota.base.git import LOW_MEMORY
+from flota.base.processes import memory_budgets
+from flota.integrations.git import LOW_MEMORY
 from flota.worker.building.client import Client
 from flota.worker.runtime import mounts, processes
 from flota.worker.runtime.rootfs_paths import resolve

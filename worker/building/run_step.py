@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from flota.base.background import cancel, in_thread, to_the_end
+from flota.model.error_reasons import Reason
+from flota.model.networks.network_options import BRIDGE, HOST, NONE
 from flota.rpc.errors import ResourceExhausted
 from flota.specs.dockerfile.mounts import RunMount, parse_mount
 from flota.specs.dockerfile.parser import Instruction, heredoc_of
-from flota.v1.error_reasons import Reason
-from flota.v1.network_options import BRIDGE, HOST, NONE
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import Mount

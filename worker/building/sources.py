@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
 
-from flota.base.fingerprints import content_digest
+from flota.base.files.fingerprints import content_digest
 from flota.specs.dockerfile.patterns import Patterns, has_wildcards, name_pattern
 from flota.worker.runtime.rootfs_paths import resolve
 

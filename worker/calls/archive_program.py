@@ -30,9 +30,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
-from flota.base.complete_io import raise_if_disk_error, read_attribute
-from flota.base.tars import BoundedTar
-from flota.worker.chroot import enter, keep_only_file_capabilities
+from flota.base.files.complete_io import raise_if_disk_error, read_attribute
+from flota.base.files.tars import BoundedTar
+from flota.worker.files.chroot import enter, keep_only_file_capabilities
 from flota.worker.runtime.users import Account, UnknownAccount, resolve
 
 MISSING, UNFIT = 2, 3

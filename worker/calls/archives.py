@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
-from flota.base.programs import PIPE, Child, spawn
+from flota.base.processes.programs import PIPE, Child, spawn
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.v1.containers_pb2 import ReadArchiveMessage
 from flota.worker.calls.archive_program import MISSING

@@ -13,8 +13,8 @@ from typing import Any
 
 import structlog
 
-from flota.base import programs
 from flota.base.background import cancel
+from flota.base.processes import programs
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.reboots_pb2 import RebootRequest, RebootResponse
 from flota.v1.reboots_pb2_grpc import NodeRebootsServicer

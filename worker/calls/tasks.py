@@ -8,12 +8,12 @@ from copy import deepcopy
 from typing import Any, Protocol
 
 from flota.base.background import cancel
+from flota.model.task_states import is_running, short_name, task_name
 from flota.reverse_proxy.traffic import Traffic
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.services.task_names import BadTaskName, TaskResolver
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_running, short_name, task_name
 from flota.v1.tasks_pb2 import (
     AttachRequest,
     AttachResponse,

@@ -23,10 +23,10 @@ from typing import Any
 
 import structlog
 
-from flota.base import programs
 from flota.base.background import in_thread
-from flota.base.package_files import VERSION, running_sources, running_version
+from flota.base.processes import programs
 from flota.base.wall_time import age_of
+from flota.integrations.package_files import VERSION, running_sources, running_version
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1 import upgrades_pb2_grpc
 from flota.v1.upgrades_pb2 import (
@@ -39,7 +39,7 @@ from flota.v1.upgrades_pb2 import (
     PackagePart,
     Upgrade,
 )
-from flota.worker.kept_packages import KeptPackages
+from flota.worker.calls.kept_packages import KeptPackages
 
 _log = structlog.get_logger("upgrade")
 _BY_HAND = "no Debian package installed flota there: upgrade it as it was installed, then run flota setup"

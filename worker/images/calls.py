@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import InvalidArgument
 from flota.specs.rules.images import same_registry
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import (
     CheckRegistryAuthRequest,
     CheckRegistryAuthResponse,

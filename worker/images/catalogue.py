@@ -6,8 +6,8 @@ from functools import cached_property
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.model.image_references import ImageReference
 from flota.specs.image_ownership import has_owner
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image
 from flota.v1.types_pb2 import Platform
 from flota.worker.images.config import ImageConfig

@@ -4,8 +4,8 @@ import os
 import tarfile
 from typing import BinaryIO, Protocol
 
-from flota.base.complete_io import read_at
-from flota.base.tars import BoundedTar
+from flota.base.files.complete_io import read_at
+from flota.base.files.tars import BoundedTar
 from flota.worker.images.compression import Readable
 from flota.worker.images.errors import BadImage
 

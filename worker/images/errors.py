@@ -4,6 +4,7 @@ import errno
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from flota.model.error_reasons import Reason
 from flota.rpc.errors import (
     FailedPrecondition,
     Internal,
@@ -13,7 +14,6 @@ from flota.rpc.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from flota.v1.error_reasons import Reason
 from flota.worker.images.compression import Damaged
 
 # The errno of an OSError when the disk is full.

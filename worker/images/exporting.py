@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import InvalidArgument
-from flota.v1.image_references import ImageReference
 from flota.worker.images import push, saving
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.blocking import in_thread

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base.durable_files import sync_directory, write_durably
+from flota.base.files.durable_files import sync_directory, write_durably
 from flota.worker.images.errors import FULL
 
 # Bytes by which a file can still grow on a full disk.

@@ -16,7 +16,7 @@ import structlog
 from flota.base import conditions
 from flota.base.background import reason
 from flota.base.wall_time import wall_time
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
 from flota.v1.local_pb2 import PruneImagesResponse, RemoveImageResponse
 from flota.worker.images import checkpoints, gc_policy
 from flota.worker.images.config import ImageConfig

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
 from flota.worker.images.index import ImageRecord, Index
 
 # Seconds for which a recent image is kept even when the disk is full, because a task may be about to use it.

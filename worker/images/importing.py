@@ -5,8 +5,8 @@ import json
 from datetime import UTC, datetime
 from typing import BinaryIO
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import InvalidArgument
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import ImportImageRequest
 from flota.worker.images import changes
 from flota.worker.images.archives import FoundImage

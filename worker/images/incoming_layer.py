@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from flota.base.complete_io import read_at
+from flota.base.files.complete_io import read_at
 from flota.base.notifier import Notifier
 from flota.worker.images.compression import Readable, plain
 from flota.worker.images.errors import Withdrawn

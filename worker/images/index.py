@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
-from flota.base.format_versions import Unreadable, json_text, read_json
+from flota.base.files.format_versions import Unreadable, json_text, read_json
 from flota.worker.images.files import write_with_reserve
 
 _VERSION = 1

@@ -33,9 +33,9 @@ from zlib_ng import zlib_ng
 
 from flota.base.background import TaskGroup, to_the_end
 from flota.base.fairness import FairLimiter
-from flota.base.own_memory import reusing_large_blocks
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.worker import private_directories
+from flota.worker.files import private_directories
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.blocking import in_thread
 from flota.worker.images.catalogue import Catalogue

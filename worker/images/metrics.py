@@ -2,7 +2,7 @@
 
 from prometheus_client import Counter, Gauge, Histogram
 
-from flota.base.counters import start_at_zero
+from flota.base.metrics.counters import start_at_zero
 
 IMAGES = Gauge("flota_worker_images", "Images on this node.")
 BYTES = Gauge("flota_worker_image_bytes", "Bytes of all image layers on this node; shared layers count once.")

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from flota.model.platforms import ALSO, normal_architecture
 from flota.rpc.errors import InvalidArgument
-from flota.v1.platforms import ALSO, normal_architecture
 
 _ARCHITECTURES = {
     "x86_64": ("amd64", ""),

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 from flota.base.background import cancel
 from flota.base.fairness import FairLimiter, current_owner
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import Unavailable
 from flota.specs.image_ownership import pull_receipt
-from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import digest_of, made
 from flota.worker.images.compression import Readable
 from flota.worker.images.config import ImageConfig

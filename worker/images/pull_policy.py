@@ -14,9 +14,9 @@ from weakref import WeakValueDictionary
 
 import structlog
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError, ResourceExhausted
 from flota.specs.image_ownership import BUILT_FOR
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.worker.images.catalogue import StoredImage, parse_name
 from flota.worker.images.errors import ImageNotFound, RateLimited, RegistryUnreachable, as_api_errors

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from flota.base.background import TaskGroup, to_the_end
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
 from flota.worker.images.archives import digest_of
 from flota.worker.images.index import Index, LayerRecord
 from flota.worker.images.json_documents import from_json

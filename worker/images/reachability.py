@@ -11,8 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from flota.base.background import cancel
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
-from flota.v1.image_references import ImageReference
 
 # Seconds that callers wait for a connection attempt, counted from its start. _LATER_WAIT applies after a failure.
 _FIRST_WAIT, _LATER_WAIT = 1.0, 0.1

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.types_pb2 import Platform
 from flota.worker.images.archives import DEEPEST, Manifest, choose, descriptor_digest, digest_of, is_open_index

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FailedPrecondition
-from flota.v1.image_references import ImageReference
 from flota.worker.images import tar_split
 from flota.worker.images.archives import digest_of
 from flota.worker.images.index import LayerRecord

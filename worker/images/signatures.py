@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
 from flota.specs.rules.images import COSIGN_PREDICATE
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetSignaturesResponse
 from flota.worker.images.archives import descriptor_digest, digest_of
 from flota.worker.images.errors import BadImage, ImageNotFound

@@ -10,8 +10,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import GetImageHoldersResponse
 from flota.worker.images.catalogue import Match, StoredImage, parse_name
 from flota.worker.images.errors import (

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from flota.base.background import to_the_end
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import (
     GetSignaturesResponse,
     Image,

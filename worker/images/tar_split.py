@@ -22,7 +22,7 @@ from typing import BinaryIO, NamedTuple
 
 from zlib_ng import zlib_ng
 
-from flota.base.complete_io import read_at
+from flota.base.files.complete_io import read_at
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.images.chroot_thread import confined
 

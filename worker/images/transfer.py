@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 from flota.base import conditions
 from flota.base.background import TaskGroup, to_the_end
-from flota.base.own_memory import reusing_large_blocks
+from flota.base.processes.own_memory import reusing_large_blocks
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import Unavailable
 from flota.specs.image_ownership import has_owner
-from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.errors import PullRefused, RegistryUnavailable
 from flota.worker.images.incoming_layer import ArrivingLayer

@@ -29,7 +29,8 @@ from pathlib import Path
 from queue import Queue
 from typing import Any, BinaryIO, TypeVar
 
-from flota.base.tars import BoundedTar, HeaderTooLarge, check_path
+from flota.base.files.tars import BoundedTar, HeaderTooLarge, check_path
+from flota.worker.files.overlayfs import OPAQUE, find_below
 from flota.worker.images import tar_split
 from flota.worker.images.attributes import chown, copy_attributes, copy_file, set_time, set_xattr
 from flota.worker.images.chroot_thread import confined
@@ -37,7 +38,6 @@ from flota.worker.images.chunks import CHUNK, ChunkStream
 from flota.worker.images.compression import Damaged, Readable
 from flota.worker.images.errors import FULL, BadLayer
 from flota.worker.images.temporary_files import SetAside
-from flota.worker.overlayfs import OPAQUE, find_below
 
 _CHUNKS_AHEAD = 4
 _BLOCK = 512

@@ -21,9 +21,9 @@ from pathlib import Path
 
 import structlog
 
-from flota.base import small_files
 from flota.base.background import to_the_end
-from flota.base.format_versions import Unreadable, json_text, read_json, to_dataclass
+from flota.base.files import small_files
+from flota.base.files.format_versions import Unreadable, json_text, read_json, to_dataclass
 from flota.base.wall_time import wall_time_ns
 from flota.specs.defaults import LOG_RETENTION_SECONDS, LOG_SPACE
 from flota.specs.syntax.units import NANO

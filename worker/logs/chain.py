@@ -22,7 +22,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO
 
-from flota.base.small_files import write_all
+from flota.base.files.small_files import write_all
 
 _PACKED = "gz"
 _UNFINISHED = "new"

@@ -11,7 +11,7 @@ from itertools import groupby, islice
 from pathlib import Path
 from typing import BinaryIO
 
-from flota.base.complete_io import read_at
+from flota.base.files.complete_io import read_at
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs import chain
 from flota.worker.logs.entries import LogEntry, Parser

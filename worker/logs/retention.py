@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 
+from flota.model.task_states import is_one_off, is_release, slot_name
 from flota.specs.ownership import STACK
 from flota.v1.logs_pb2 import LogSelector
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_one_off, is_release, slot_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 
 # Each service's newest MAX_FIRST_RUNS first runs are evicted last. Without this limit, the first runs of a job that

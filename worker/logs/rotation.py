@@ -19,10 +19,11 @@ from pathlib import Path
 import structlog
 from asyncinotify import Mask
 
-from flota.base import conditions, small_files
+from flota.base import conditions
 from flota.base.background import cancel, lasting
 from flota.base.conditions import RETRY_TTL, Code
-from flota.base.format_versions import json_text, read_json, to_dataclass
+from flota.base.files import small_files
+from flota.base.files.format_versions import json_text, read_json, to_dataclass
 from flota.base.timer_alignment import aligned
 from flota.worker.logs import chain
 from flota.worker.logs.changes import Changes

@@ -13,12 +13,12 @@ from typing import Any
 import structlog
 
 from flota.base.background import in_thread, to_the_end
-from flota.base.restic.access import ResticError
-from flota.base.restic.repository import Repository
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.repository import Repository
 from flota.overlay import OverlayError
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.backups_pb2 import RestoreSnapshotRequest, RunTestMessage, RunTestRequest
-from flota.worker import private_directories
+from flota.worker.files import private_directories
 from flota.worker.restore_tests.scratch_container import Trial
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import ContainerError, ContainerState

@@ -15,7 +15,8 @@ from pathlib import Path
 
 import structlog
 
-from flota.base import blocking_programs, small_files
+from flota.base.files import small_files
+from flota.base.processes import blocking_programs
 from flota.worker.runtime.machine import is_system_service
 
 _log = structlog.get_logger("runtime")

@@ -7,7 +7,7 @@ import errno
 import os
 from pathlib import Path
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 
 _ENTRIES = Path("/proc/sys/fs/binfmt_misc")
 # The bytes of an ELF header up to its architecture, by which emulators are registered.

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from flota.model.masked_paths import MASKED, READ_ONLY
 from flota.specs.container_settings import command_line
 from flota.specs.limits import ALL_OF_NODE
-from flota.v1.masked_paths import MASKED, READ_ONLY
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import GenericResource
 from flota.worker.runtime import apparmor, devices, limits, oom_order, seccomp, seccomp_profiles, stack_shares

@@ -14,15 +14,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from flota.base import small_files
 from flota.base.background import in_thread, to_the_end
 from flota.base.fairness import FairLimiter
-from flota.base.path_checks import exists
+from flota.base.files import small_files
+from flota.base.files.path_checks import exists
 from flota.base.threads import Threads
+from flota.model.task_states import task_name
+from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.specs.rules.mounts import fault_of_options
-from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import DATA_FOLDER
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
 from flota.worker.runtime import (

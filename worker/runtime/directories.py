@@ -4,7 +4,7 @@ import os
 from collections.abc import Set
 from pathlib import Path
 
-from flota.base.path_checks import exists, is_dir
+from flota.base.files.path_checks import exists, is_dir
 from flota.worker.runtime import (
     mounts,
 )

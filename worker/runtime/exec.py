@@ -31,10 +31,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from flota.base import other_processes, programs
 from flota.base.background import cancel, to_the_end
 from flota.base.backoff import Backoff
 from flota.base.pipe import Pipe
+from flota.base.processes import other_processes, programs
 from flota.worker.runtime import console_socket, process_tree, processes
 from flota.worker.runtime.container import ContainerError
 

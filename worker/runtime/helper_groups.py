@@ -1,11 +1,13 @@
-"""Creates and limits the control groups of flota's own programs (base/memory_budgets.py), on cgroup v1 and v2."""
+"""Creates and limits the control groups of flota's own programs (memory_budgets.py), on cgroup v1 and v2."""
 
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base import conditions, memory_budgets, small_files
+from flota.base import conditions
 from flota.base.conditions import Code
-from flota.base.memory_budgets import Budget
+from flota.base.files import small_files
+from flota.base.processes import memory_budgets
+from flota.base.processes.memory_budgets import Budget
 from flota.specs.syntax.units import format_size
 from flota.worker.runtime.machine import CGROUPS, missing_controllers
 from flota.worker.runtime.memory_groups import read_limit

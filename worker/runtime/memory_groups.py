@@ -11,7 +11,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 
-from flota.base import small_files
+from flota.base.files import small_files
 from flota.worker.runtime.cgroups import own_group
 from flota.worker.runtime.machine import CGROUPS, Machine
 from flota.worker.runtime.usage import read_number, read_table

@@ -17,9 +17,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from flota.base import programs, small_files
 from flota.base.background import to_the_end
-from flota.base.format_versions import json_text, read_json, to_dataclass
+from flota.base.files import small_files
+from flota.base.files.format_versions import json_text, read_json, to_dataclass
+from flota.base.processes import programs
 from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError, Exit, Log
 from flota.worker.runtime.oci import Program, error_from

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.base.threads import Threads
 
 MS_RDONLY = 1

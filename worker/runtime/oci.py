@@ -19,7 +19,8 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from flota.base import file_versions, other_processes
+from flota.base.files import file_versions
+from flota.base.processes import other_processes
 from flota.worker.runtime import console_socket, exec, process_tree, processes
 from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError, NotStarted
 from flota.worker.runtime.exec import Command, Files, Size

@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base.other_processes import children_of
+from flota.base.processes.other_processes import children_of
 
 _DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
 # Stops at system calls are reported as SIGTRAP | 0x80.

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from flota.base import programs
 from flota.base.background import to_the_end
-from flota.base.memory_budgets import Budget
+from flota.base.processes import programs
+from flota.base.processes.memory_budgets import Budget
 
 _OUTPUT_LIMIT = 64 << 10
 _KILL_LIMIT = 5.0

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from pathlib import Path, PurePosixPath
 
+from flota.model.volumes.volume_labels import SUBFOLDERS
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import SUBFOLDERS
 from flota.worker.runtime import mount_config, mounts
 from flota.worker.runtime.monitor import Record
 from flota.worker.runtime.rootfs import ContainerPaths

@@ -24,9 +24,9 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from pathlib import Path
 
-from flota.base import small_files
-from flota.v1.host_lines import written
-from flota.v1.ids import container_id
+from flota.base.files import small_files
+from flota.model.host_lines import written
+from flota.model.ids import container_id
 from flota.worker.runtime import bundle, mount_config, mounts, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container, ContainerError, PlacedFile

@@ -82,7 +82,7 @@ class Roots:
             yield root
 
     def _name_users(self, container_id: str) -> None:
-        """Link the container's user namespace next to its root directory, where worker/chroot.py expects it."""
+        """Link the container's user namespace next to its root directory, where worker/files/chroot.py expects it."""
         link = self._directories.paths(container_id).bundle / "ns/user"
         if not link.is_symlink():
             link.parent.mkdir(exist_ok=True)

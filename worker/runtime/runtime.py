@@ -28,7 +28,7 @@ from typing import Any, TypeVar
 import structlog
 
 from flota.base.background import to_the_end
-from flota.base.path_checks import exists
+from flota.base.files.path_checks import exists
 from flota.base.threads import Threads
 from flota.base.timer_alignment import aligned
 from flota.specs.limits import CGROUP_REMEDY
@@ -36,7 +36,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import ResourceRequirements
-from flota.worker import private_directories
+from flota.worker.files import private_directories
 from flota.worker.logs.rotation import Rotation, Rule
 from flota.worker.logs.shipping.shipper import Shipper
 from flota.worker.runtime import (

@@ -11,8 +11,8 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.base import programs
 from flota.base.background import in_thread, to_the_end
+from flota.base.processes import programs
 from flota.worker.runtime import bundle, mount_config, mount_points, mounts, processes, rootfs, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import Container

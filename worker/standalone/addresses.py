@@ -3,8 +3,8 @@
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 
+from flota.model.error_reasons import Reason
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Network
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address

@@ -8,10 +8,10 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import FlotaError, InvalidArgument
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import ANONYMOUS
 from flota.worker.runtime.container import BadContainer
 from flota.worker.volumes.store import Volumes
 

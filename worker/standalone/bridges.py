@@ -18,15 +18,15 @@ from typing import Protocol
 import structlog
 
 from flota.base.background import to_the_end
+from flota.model.ids import container_id
+from flota.model.networks.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED
+from flota.model.task_states import task_name
 from flota.overlay import NotAttached, Sandbox
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.networks.subnets import is_chosen
 from flota.v1.dispatcher_pb2 import AssignmentChange, LocalSubnets, NetworkPeer
-from flota.v1.ids import container_id
-from flota.v1.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec
-from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import NetworkAttachment
 from flota.worker.standalone import addresses, subnets
 from flota.worker.standalone.network_attachments import NetworkAttachments

@@ -11,10 +11,10 @@ from random import SystemRandom
 from typing import Any
 
 from flota.base.background import cancel
+from flota.model.generated_names import made_up_name
+from flota.model.networks.network_options import BRIDGE, PREDEFINED, SHARED
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound
 from flota.v1.containers_pb2 import PlainContainer
-from flota.v1.generated_names import made_up_name
-from flota.v1.network_options import BRIDGE, PREDEFINED, SHARED
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import Mount, TaskStatus
 from flota.worker.images.errors import ImageNotFound

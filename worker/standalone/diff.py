@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from flota.v1.containers_pb2 import ContainerChangesResponse
-from flota.worker.overlayfs import is_opaque, is_whiteout
+from flota.worker.files.overlayfs import is_opaque, is_whiteout
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 

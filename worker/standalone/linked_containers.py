@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterator
 
 import structlog
 
+from flota.model.networks.network_options import BRIDGE
+from flota.model.task_states import task_name
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.v1.containers_pb2 import HostOptions, Link, PlainContainer
-from flota.v1.network_options import BRIDGE
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import task_name
 from flota.worker.standalone import links
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.standalone.network_connections import EditHosts

@@ -6,10 +6,10 @@ Links on other networks are DNS names (overlay/dns/resolver.py).
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from flota.model.host_lines import written
+from flota.model.task_states import task_name
 from flota.v1.containers_pb2 import Link
-from flota.v1.host_lines import written
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import task_name
 
 # As in Docker, these variables of the linked container are not passed on.
 _PRIVATE = ("HOME", "PATH")

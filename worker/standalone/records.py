@@ -10,7 +10,7 @@ import structlog
 from google.protobuf.message import Message
 
 from flota.base.background import to_the_end
-from flota.base.format_versions import Unreadable, message_bytes, parse_message
+from flota.base.files.format_versions import Unreadable, message_bytes, parse_message
 
 _log = structlog.get_logger("containers")
 M = TypeVar("M", bound=Message)

@@ -26,14 +26,14 @@ import structlog
 
 from flota.base.background import cancel
 from flota.base.wall_time import wall_time, wall_time_ns
+from flota.model.error_reasons import Reason
+from flota.model.task_states import short_name
 from flota.overlay import BadAddress, OverlayError
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
 from flota.specs.status_phrases import AWAITS_HEALTH, LEASE_KILL_ERROR
 from flota.specs.volumes.copies import lease_of
-from flota.v1.error_reasons import Reason
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask, StopProgress
-from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import ContainerHealth, ContainerStatus, TaskState, TaskStatus
 from flota.worker.images.errors import RateLimited
 from flota.worker.images.progress import observing

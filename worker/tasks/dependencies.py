@@ -178,7 +178,7 @@ class TaskDependencies:
     # Host options of a standalone container.
     options: HostOptions | None = None
     # Returns whether the managers will replace a crashed task; False if none answers within the given seconds
-    # (worker/local_failure_detection.py).
+    # (worker/cluster/local_failure_detection.py).
     managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
     # Archives the log of a task whose files are about to be deleted. Never raises.
     archive_log: Callable[[Task, TaskStatus], Awaitable[None]] = _no_archive

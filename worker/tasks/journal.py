@@ -22,9 +22,9 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
-from flota.base.format_versions import message_bytes, parse_message
-from flota.base.path_checks import exists
-from flota.base.small_files import write_all
+from flota.base.files.format_versions import message_bytes, parse_message
+from flota.base.files.path_checks import exists
+from flota.base.files.small_files import write_all
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask, StopProgress, TaskRecord
 from flota.v1.types_pb2 import TaskStatus

@@ -14,14 +14,14 @@ import structlog
 
 from flota.base.background import cancel
 from flota.base.fairness import current_owner
+from flota.model.networks.listening_ports import (
+    reported_ports,
+)
+from flota.model.task_states import is_sent_as_set_aside, short_name
 from flota.specs.ownership import queue_owner
 from flota.specs.volumes.writers import written_mounts
 from flota.v1.dispatcher_pb2 import AssignmentChange
-from flota.v1.listening_ports import (
-    reported_ports,
-)
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_sent_as_set_aside, short_name
 from flota.v1.types_pb2 import ContainerHealth, Mount, OnLoss, TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.runtime.container import ContainerState

@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from urllib.parse import quote
 
+from flota.model.error_texts import quoted, shortened
+from flota.model.ids import container_id
+from flota.model.networks.network_options import HOST
 from flota.specs.services.secret_variables import secrets_in
 from flota.specs.services.task_templates import NodeFacts as NodeFacts
 from flota.specs.services.task_templates import template_data, template_functions
 from flota.templates import Template, TemplateError, UnknownFunction, to_text
-from flota.v1.error_texts import quoted, shortened
-from flota.v1.ids import container_id
-from flota.v1.network_options import HOST
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import Mount

@@ -8,6 +8,7 @@ import subprocess
 from functools import partial
 from typing import Any
 
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import Internal, InvalidArgument
 from flota.v1 import types_pb2 as types
 from flota.v1.local_pb2 import (
@@ -20,7 +21,6 @@ from flota.v1.local_pb2 import (
     RemoveVolumeRequest,
     RemoveVolumeResponse,
 )
-from flota.v1.volume_labels import ANONYMOUS
 from flota.worker.engine_events import EventSource
 from flota.worker.images.unpack import total_size
 from flota.worker.labels import has_labels

@@ -16,14 +16,14 @@ from pathlib import Path
 import structlog
 
 from flota.base.background import in_thread, to_the_end
-from flota.base.complete_io import matching
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.path_checks import exists
+from flota.base.files.complete_io import matching
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.path_checks import exists
+from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.specs.volumes.states import lacks, needs_choice
 from flota.v1.types_pb2 import WriteFailure
-from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     MeasureVolumesResponse,

@@ -17,8 +17,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
-from flota.base.complete_io import raise_if_disk_error, read_at, write_at
-from flota.worker.chroot import enter
+from flota.base.files.complete_io import raise_if_disk_error, read_at, write_at
+from flota.worker.files.chroot import enter
 from flota.worker.images.attributes import chown, copy_attributes, set_time
 
 _CHUNK = 1 << 20

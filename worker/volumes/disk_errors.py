@@ -4,7 +4,7 @@ import errno
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from flota.base.restic.program import UnreadableSource
+from flota.integrations.restic.program import UnreadableSource
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.sessions import DiskError
 from flota.worker.volumes.transfer.system import SyncFailed

@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import quote
 
 from flota.base import http_requests
-from flota.base.take_over_journal import handed_back
+from flota.integrations.take_over_journal import handed_back
 
 _TIMEOUT = 2.0
 _MAX_ANSWER = 64 << 20

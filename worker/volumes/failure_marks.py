@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.format_versions import Unreadable, json_text, read_json
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.format_versions import Unreadable, json_text, read_json
+from flota.base.files.path_checks import exists
 from flota.v1.types_pb2 import WriteFailure
 
 _NAME = "write-failure"

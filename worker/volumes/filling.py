@@ -5,10 +5,10 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from flota.base import memory_budgets
 from flota.base.background import in_thread
-from flota.base.durable_files import write_durably
-from flota.base.path_checks import exists, is_dir
+from flota.base.files.durable_files import write_durably
+from flota.base.files.path_checks import exists, is_dir
+from flota.base.processes import memory_budgets
 from flota.worker.runtime import network_shares, processes
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.user_namespace import UserNamespace

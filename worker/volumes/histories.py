@@ -12,9 +12,9 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from flota.base.complete_io import retried
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.format_versions import existing, json_text
+from flota.base.files.complete_io import retried
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.format_versions import existing, json_text
 from flota.specs.volumes.history import advanced, beginning, head, merged
 from flota.specs.volumes.states import State, compare
 from flota.v1.types_pb2 import VolumeHistory

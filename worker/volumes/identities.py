@@ -12,17 +12,17 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from flota.base.complete_io import retried
-from flota.base.durable_files import write_durably
-from flota.base.format_versions import Unreadable, parse_message
-from flota.base.path_checks import is_symlink
+from flota.base.files.complete_io import retried
+from flota.base.files.durable_files import write_durably
+from flota.base.files.format_versions import Unreadable, parse_message
+from flota.base.files.path_checks import is_symlink
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.volumes.lineage import OLDER_THAN_COPY, difference, is_removed
 from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.writers import may_be_local
 from flota.v1 import types_pb2 as types
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import VolumeLineage
-from flota.v1.volume_labels import ANONYMOUS
 from flota.worker.runtime import mounts
 from flota.worker.volumes import storage_markers
 from flota.worker.volumes.copy_up import has_data

@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.format_versions import Unreadable, json_text, read_json, to_dataclass
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.format_versions import Unreadable, json_text, read_json, to_dataclass
+from flota.base.files.path_checks import exists
 
 FOLDER = "import"
 _RECORD, INDEX, JOURNAL = f"{FOLDER}/record.json", f"{FOLDER}/index", f"{FOLDER}/journal"

@@ -2,9 +2,9 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.kept_names import original_of
-from flota.v1.volume_labels import ANONYMOUS
 from flota.worker.volumes.record import Volume
 
 AskManagers = Callable[[list[str]], Awaitable[Mapping[str, str]]]

@@ -9,10 +9,10 @@ import os
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
-from flota.base.disk_reserve import beyond_reserve, while_space_remains
+from flota.base.files.disk_reserve import beyond_reserve, while_space_remains
+from flota.model.error_reasons import Reason
 from flota.specs.status_phrases import NO_ROOM
 from flota.specs.volumes.free_space import Size, shortage
-from flota.v1.error_reasons import Reason
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.tree import TransferError

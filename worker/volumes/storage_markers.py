@@ -18,9 +18,9 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from flota.base.durable_files import write_durably
-from flota.base.format_versions import Unreadable, existing, json_text, to_dataclass
-from flota.base.path_checks import exists, is_dir
+from flota.base.files.durable_files import write_durably
+from flota.base.files.format_versions import Unreadable, existing, json_text, to_dataclass
+from flota.base.files.path_checks import exists, is_dir
 from flota.worker.volumes.copy_up import has_data
 
 # Only root may use the trusted namespace (xattr(7)).

@@ -26,19 +26,19 @@ from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from flota.base import file_systems
 from flota.base.background import in_thread
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.format_versions import Unreadable, existing, json_text, read_json, to_dataclass
-from flota.base.path_checks import is_dir
+from flota.base.files import file_systems
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.format_versions import Unreadable, existing, json_text, read_json, to_dataclass
+from flota.base.files.path_checks import is_dir
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.passwords import hidden
 from flota.specs.rules.mounts import fault_of_options
 from flota.v1 import types_pb2 as types
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount, OnLoss
-from flota.v1.volume_labels import ANONYMOUS
-from flota.worker import private_directories
+from flota.worker.files import private_directories
 from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
 from flota.worker.runtime.user_namespace import UserNamespace

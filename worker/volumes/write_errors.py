@@ -20,9 +20,9 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict, ParseError
 
-from flota.base import file_systems
-from flota.base.durable_files import write_durably
-from flota.base.format_versions import existing, json_text
+from flota.base.files import file_systems
+from flota.base.files.durable_files import write_durably
+from flota.base.files.format_versions import existing, json_text
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes.kept_names import original_of
 from flota.v1.types_pb2 import WriteFailure

@@ -8,7 +8,7 @@ from typing import IO, AnyStr, BinaryIO
 
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.client.files import MAX_FILE_BYTES
-from flota.v1.text_files import NOT_TEXT, decoded
+from flota.model.text_files import NOT_TEXT, decoded
 
 
 def read_limited(file: IO[AnyStr], limit: int = MAX_FILE_BYTES) -> AnyStr:

@@ -9,8 +9,8 @@ from flota.cli.arguments.content import read_limited
 from flota.cli.failures import BadFlag
 from flota.cli.output.screen import echo
 from flota.client.formatting import ellipsis
+from flota.model.text_files import decoded
 from flota.specs.errors import BadValue
-from flota.v1.text_files import decoded
 
 _FORM = "KEY=VALUE or KEY is needed, without spaces in KEY"
 _MAX_QUOTED = 200

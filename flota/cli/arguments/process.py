@@ -51,7 +51,7 @@ def read_command(words: Sequence[str], *, required: bool = True) -> Sequence[str
     """The words after the name of the task or service, without a leading `--`. Raises BadFlag."""
     command = words[1:] if words and words[0] == "--" else words
     if required and not command:
-        from flota.v1.error_reasons import Reason
+        from flota.model.error_reasons import Reason
 
         raise BadFlag(error_line("no command: say what to run in the task", Reason.NO_COMMAND, {}))
     return command

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
-from flota.base.durable_files import sync_directory
+from flota.base.files.durable_files import sync_directory
 from flota.cli import completion
 from flota.cli.arguments.content import read_line
 from flota.cli.arguments.destinations import check_replaceable

@@ -110,7 +110,7 @@ def fetch(url: str, file: Path | None, id: str, form: str | None, quiet: bool, f
     """
     import asyncio
 
-    from flota.base.restic.access import ResticError
+    from flota.integrations.restic.access import ResticError
 
     if file is not None and (form or quiet or filters):
         raise BadFlag("--filter, --format and --quiet are for the list of backups: leave out FILE")
@@ -125,7 +125,7 @@ def fetch(url: str, file: Path | None, id: str, form: str | None, quiet: bool, f
 async def _fetch(
     access: BackupRepository, id: str, file: Path | None, form: str | None, quiet: bool, filters: Filters
 ) -> None:
-    from flota.base.restic.repository import Repository, choose
+    from flota.integrations.restic.repository import Repository, choose
 
     repository = Repository(access)
     snapshots = await repository.snapshots()
@@ -146,8 +146,8 @@ def contents(url: str, form: str | None, filters: Filters, quiet: bool, **files:
     """List the backups of swarms, volumes and images at the target at URL. Needs no daemon, and writes nothing."""
     import asyncio
 
-    from flota.base.restic.access import ResticError
     from flota.cli.recovery.target_contents import read_contents
+    from flota.integrations.restic.access import ResticError
 
     try:
         found = asyncio.run(read_contents(access_of(url, **files)))

@@ -158,9 +158,9 @@ async def _report(session: Session, cluster: Cluster) -> None:
 
 async def _obstacles(session: Session, cluster: Cluster) -> list[str]:
     """Return the reasons why requests for the route would not reach a reverse proxy."""
+    from flota.model.routes.reverse_proxy import PORTS
     from flota.specs.constraints import node_fits
     from flota.v1.control_pb2 import ListNodesRequest, ListServicesRequest
-    from flota.v1.reverse_proxy import PORTS
     from flota.v1.types_pb2 import PortConfig
 
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes

@@ -52,11 +52,11 @@ async def _findings(session: Session) -> list[Finding]:
     from flota.cli.doctor.problems import swarm_problems
     from flota.client.daemon_advice import how_to_start
     from flota.client.session import failure_of
+    from flota.model.networks.node_addresses import node_address
+    from flota.model.networks.node_reach import data_path_of
     from flota.specs.problems import RESTORE_QUORUM
     from flota.v1.control_pb2 import ListNodesRequest
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
-    from flota.v1.node_addresses import node_address
-    from flota.v1.node_reach import data_path_of
     from flota.v1.types_pb2 import NodeRole
 
     if session.elsewhere:

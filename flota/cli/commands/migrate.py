@@ -159,12 +159,12 @@ async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, s
     import grpc
 
     from flota.client.findings import report
+    from flota.model.error_reasons import refused_change
     from flota.rpc.errors import names_in
     from flota.specs.errors import SpecError
     from flota.specs.rules.files import check_file_spec
     from flota.v1 import specs_pb2 as specs
     from flota.v1.control_pb2 import CheckChangesRequest
-    from flota.v1.error_reasons import refused_change
 
     request = CheckChangesRequest()
     steps = [step for step in plan.steps if step.spec is not None and not isinstance(step.spec, specs.ClusterSpec)]

@@ -130,9 +130,9 @@ def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
 @with_session
 async def inspect(session: Session, networks: tuple[str, ...], form: str | None, verbose: bool) -> None:
     """Show networks as JSON in the format of Docker's API."""
+    from flota.model.task_states import is_wanted
     from flota.specs.docker_api import responses as docker_api
     from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
-    from flota.v1.task_states import is_wanted
 
     async def uses(network: Network) -> list[str]:
         return await uses_of(session, "network", network.id)

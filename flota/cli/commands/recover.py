@@ -72,8 +72,8 @@ async def recover(
     Shows a plan, restores the swarm's state, images and volumes, and starts the services. Succeeds only when the
     services run with their data. After an interruption or a failure, `flota recover` without options continues.
     """
-    from flota.base.restic.access import ResticError
     from flota.cli.recovery import run
+    from flota.integrations.restic.access import ResticError
     from flota.rpc.errors import FlotaError
 
     if not (url and files["password_file"]) and (url or any(files.values())):

@@ -79,9 +79,9 @@ def _create(kind: Kind) -> click.Command:
     ) -> None:
         from flota.cli.arguments.content import read_content
         from flota.cli.service.scalars import read_flag
+        from flota.model.text_files import warning_of_mark
         from flota.specs.syntax.pairs import key_value
         from flota.v1.control_pb2 import CreateConfigRequest, CreateSecretRequest
-        from flota.v1.text_files import warning_of_mark
 
         request = CreateSecretRequest() if kind.word == "secret" else CreateConfigRequest()
         request.spec.template_driver = template_driver
@@ -127,8 +127,8 @@ def _ls(kind: Kind) -> click.Command:
 
 async def _configs(session: Session, wanted: Filters) -> Sequence[Config]:
     """Return all configs. Stack history records are included only if a filter asks for them."""
+    from flota.model.stack_records import RECORD, is_record
     from flota.v1.control_pb2 import ListConfigsRequest, ListFilters
-    from flota.v1.stack_records import RECORD, is_record
 
     stored = (await session.control.ListConfigs(ListConfigsRequest())).configs
     configs = [each for each in stored if not is_record(each)]

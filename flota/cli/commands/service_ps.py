@@ -45,13 +45,13 @@ async def ps(
     from flota.cli.arguments.object_filters import matching_tasks, task_filters
     from flota.cli.output.tasks import closed_published_port, hostnames, nothing_listens, print_tasks
     from flota.client.summaries import display_name
+    from flota.model.routes.reverse_proxy import retry_advice
     from flota.specs.rollout.lifecycle import is_slow_to_listen
     from flota.specs.rollout.port_hints import port_hint
     from flota.specs.rollout.slots import way_back
     from flota.specs.services.service_tasks import given_up
     from flota.specs.services.task_images import only_copy_warnings
     from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
-    from flota.v1.reverse_proxy import retry_advice
 
     wanted = task_filters(filters, _FILTERS)
     found, failures = await lookup.each(session, lookup.service, services)

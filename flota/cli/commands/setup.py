@@ -129,7 +129,7 @@ def _refuse_old_daemon(program: Path) -> None:
     """Refuse to replace a running daemon whose swarm this release may not be able to run in."""
     from flota.cli.machine import installation
     from flota.client.session import DEFAULT_HOST
-    from flota.v1.features import OLDEST_COMMIT, OLDEST_RELEASE, is_too_old
+    from flota.model.features import OLDEST_COMMIT, OLDEST_RELEASE, is_too_old
 
     status, running = installation.run([str(program), "-H", DEFAULT_HOST, "version", "--format={{.Server.Version}}"])
     if not status and is_too_old(running) and _NODE_RECORD.exists():

@@ -103,7 +103,7 @@ def _token(given: str | None, file: str | None) -> str:
     if file is None:
         raise click.UsageError("missing option '--token' or '--token-file'")
     from flota.cli.arguments.content import read_content
-    from flota.v1.text_files import NOT_TEXT, decoded
+    from flota.model.text_files import NOT_TEXT, decoded
 
     name = "standard input" if file == "-" else file
     try:

@@ -66,7 +66,7 @@ async def update(session: Session, /, **flags: Any) -> None:
 def _check_features(cluster: Cluster, values: dict[Setting, Any]) -> None:
     """Refuse settings that a leader of the previous release would store and ignore. Raises CommandFailed."""
     from flota.cli.service.scalars import apply_settings
-    from flota.v1 import features
+    from flota.model import features
     from flota.v1.specs_pb2 import ClusterSpec
 
     for setting, value in values.items():

@@ -34,8 +34,8 @@ async def ls(
     """List the tasks of the whole swarm that are running or about to run."""
     from flota.cli.arguments.object_filters import matching_tasks, task_filters
     from flota.cli.output.tasks import hostnames, print_tasks
+    from flota.model.task_states import is_terminal, is_wanted
     from flota.v1.control_pb2 import ListNodesRequest, ListTasksRequest
-    from flota.v1.task_states import is_terminal, is_wanted
 
     wanted = task_filters(filters, _FILTERS)
     answer, listed = await session.gather(

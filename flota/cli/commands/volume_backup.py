@@ -216,8 +216,8 @@ async def _finish_in_place(session: Session, answer: RestoreVolumeResponse, limi
 
 async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> None:
     from flota.cli.service.outcome import FollowOptions
+    from flota.model.task_states import is_terminal
     from flota.v1.control_pb2 import ListServicesRequest
-    from flota.v1.task_states import is_terminal
 
     listed = (await session.control.ListServices(ListServicesRequest())).services
     follow = FollowOptions(quiet=True)

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, ok, untried, warning
 from flota.cli.doctor.network import Names
+from flota.model.networks.node_reach import TUNNEL_PORT, is_tunnel_address
+from flota.model.routes.reverse_proxy import THE_DOOR
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, NetworkReport
-from flota.v1.node_reach import TUNNEL_PORT, is_tunnel_address
-from flota.v1.reverse_proxy import THE_DOOR
 
 _PORTS = "published ports"
 _MAX_NAMED = 10

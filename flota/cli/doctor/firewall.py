@@ -14,9 +14,9 @@ from typing import Any
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.machine import Machine
-from flota.v1.node_addresses import node_address
-from flota.v1.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
-from flota.v1.node_reach import TUNNEL_PORT, is_private
+from flota.model.networks.node_addresses import node_address
+from flota.model.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
+from flota.model.networks.node_reach import TUNNEL_PORT, is_private
 
 _AREA = "firewall"
 _IMPACT = "published ports do not answer, tasks cannot reach other networks"

@@ -17,9 +17,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from flota.base import blocking_programs
-from flota.base.file_systems import file_systems
-from flota.base.port_holders import holder
+from flota.base.files.file_systems import file_systems
+from flota.base.processes import blocking_programs
+from flota.base.processes.port_holders import holder
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.specs.limits import CGROUP_REMEDY
 from flota.specs.syntax.units import format_size

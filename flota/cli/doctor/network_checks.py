@@ -15,13 +15,13 @@ from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.cli.doctor.problems import finding_of
 from flota.client.session import failure_of
+from flota.model.networks.network_options import is_encrypted
+from flota.model.networks.node_reach import data_path_of, tunnel_address_of
 from flota.specs.networks.required_tunnels import cuts
 from flota.v1.checks_pb2 import CheckNetworksRequest, CheckNodeRequest, NetworkReport
 from flota.v1.containers_pb2 import ListBridgesRequest, ListContainersRequest
 from flota.v1.control_pb2 import GetClusterRequest, ListNetworksRequest, ListNodesRequest, ListTasksRequest
 from flota.v1.local_pb2 import AgentStatusRequest
-from flota.v1.network_options import is_encrypted
-from flota.v1.node_reach import data_path_of, tunnel_address_of
 
 if TYPE_CHECKING:
     from flota.cli.session import Session

@@ -5,8 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, warning
+from flota.model.networks.node_reach import (
+    TUNNEL_PORT,
+    data_path_of,
+    has_tunnels,
+    is_hidden,
+    is_inside,
+    open_address_of,
+)
 from flota.specs.networks.required_tunnels import cuts
-from flota.v1.node_reach import TUNNEL_PORT, data_path_of, has_tunnels, is_hidden, is_inside, open_address_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
 

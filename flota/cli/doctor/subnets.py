@@ -6,12 +6,12 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.swarm.subnets import replacement, retired_addresses
+from flota.model.networks.address_ranges import parsed, ranges_of
+from flota.model.networks.network_options import is_in_lan
 from flota.specs.networks.port_conflicts import short_list
 from flota.specs.networks.subnets import Pools, collisions, in_use, overlap, subnets_of
 from flota.specs.node_names import node_name
 from flota.specs.problems import SUBNET_CONFLICT_CODE
-from flota.v1.address_ranges import parsed, ranges_of
-from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network, Node, Task
 
 AREA = "subnets"

@@ -29,7 +29,7 @@ def only_here(address: str) -> bool:
 
 def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
     """Check the daemon and this node's swarm membership."""
-    from flota.v1 import clones
+    from flota.model import clones
     from flota.v1.local_pb2 import InfoResponse
 
     if info.version != client_version:

@@ -6,7 +6,7 @@ The managers' errors also reach Docker's clients and the dashboard, so the comma
 import re
 
 from flota.client.lines import reason_and_names
-from flota.v1.error_reasons import Reason
+from flota.model.error_reasons import Reason
 
 _LISTED = "service|stack|task|node|network|secret|config|volume|image|user|backup target"
 _NO_FILE = "No such file or directory"

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from importlib.resources import files
 from pathlib import Path
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 
 # The program's path in the unit files, as shipped in the Debian package.
 _PACKAGED = "/usr/bin/flota"

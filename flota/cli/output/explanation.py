@@ -12,6 +12,7 @@ from flota.client.formatting import since
 from flota.client.lines import multiline
 from flota.client.rollout import release_facts
 from flota.client.summaries import mode_words
+from flota.model.task_states import short_name, slot_name
 from flota.specs.docker_api.values import word
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.schedules import schedule_facts
@@ -19,7 +20,6 @@ from flota.specs.services.service_tasks import at_rest, awaits_restart, is_aslee
 from flota.v1.checks_pb2 import ListRefusalsResponse
 from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict, TaskExplanation
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import short_name, slot_name
 from flota.v1.types_pb2 import Decision, TaskState, UpdateStatus
 
 _MAX_NODES = 50

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from flota.cli.output.pretty import Lines
 from flota.client.formatting import since
 from flota.client.summaries import mode_words, protocol_word
+from flota.model.routes.reverse_proxy import title_of
 from flota.specs.docker_api.values import word
 from flota.specs.schedules import schedule_facts
 from flota.specs.services.replicas import replicas_of
@@ -19,7 +20,6 @@ from flota.specs.syntax.devices import format_device
 from flota.specs.syntax.units import format_cpus, format_size
 from flota.specs.volumes.backup_syntax import plan_text
 from flota.v1.objects_pb2 import Service
-from flota.v1.reverse_proxy import title_of
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import (
     EndpointSpec,

@@ -6,6 +6,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from flota.cli.output.tasks import nothing_listens
 from flota.cli.session import Session
+from flota.model.routes.reverse_proxy import DASHBOARD, retry_advice
+from flota.model.routes.route_order import backend_port
+from flota.model.task_states import is_replica, is_wanted
 from flota.specs.dashboard import as_service
 from flota.specs.rollout.lifecycle import is_slow_to_listen, is_started_and_healthy
 from flota.specs.services.service_tasks import is_asleep
@@ -17,10 +20,7 @@ from flota.v1.control_pb2 import (
     ListTasksRequest,
 )
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.reverse_proxy import DASHBOARD, retry_advice
-from flota.v1.route_order import backend_port
 from flota.v1.routes_pb2 import HttpRoute
-from flota.v1.task_states import is_replica, is_wanted
 
 _MAX_NAMED_PORTS = 5
 

@@ -13,13 +13,13 @@ from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
 from flota.client.errors import status_of
 from flota.client.site_certificates import certificate_for, certificates_for
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
+from flota.model.routes.route_order import GUARDS, LIMITS, normal_path
+from flota.model.routes.route_patterns import replace_all, translate
 from flota.specs.routing.matching import Request, overridden_protocol, route_for, tls_for
 from flota.specs.syntax.routes import PROTOCOLS
 from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest, ListRoutesResponse
 from flota.v1.objects_pb2 import Node
-from flota.v1.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
-from flota.v1.route_order import GUARDS, LIMITS, normal_path
-from flota.v1.route_patterns import replace_all, translate
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition, RouteStep
 
 _WORDS = {

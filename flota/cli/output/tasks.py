@@ -15,6 +15,7 @@ from flota.cli.output.screen import echo, is_for_people
 from flota.cli.output.tables import Column, print_rows, table_lines
 from flota.client.formatting import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
+from flota.model.task_states import short_name
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import awaits_restart, is_to_restart
@@ -22,7 +23,6 @@ from flota.specs.sort_keys import creation_order
 from flota.specs.status_phrases import OOM_AT_LIMIT, OOM_ON_NODE, causes_of, download_progress
 from flota.specs.wording import brief
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import PortConfig
 
 COLUMNS = (

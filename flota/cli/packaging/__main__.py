@@ -3,9 +3,9 @@
 import sys
 from pathlib import Path
 
-from flota.base.package_files import BadPackage
 from flota.cli.packaging.contents import make_package
 from flota.cli.packaging.libraries import own_architecture
+from flota.integrations.package_files import BadPackage
 
 
 def main(folder: str, version: str, architecture: str = "") -> None:

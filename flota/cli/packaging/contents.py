@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping
 from importlib.metadata import version as version_of
 from pathlib import Path
 
-from flota.base.package_files import SOURCES_FILE, VERSION, BadPackage, file_name
 from flota.cli import manual
 from flota.cli.commands.completion import script_for
 from flota.cli.machine import installation
@@ -20,7 +19,8 @@ from flota.cli.main import root
 from flota.cli.packaging.archive import File, Link, write_deb
 from flota.cli.packaging.libraries import PROCESSORS, PYTHONS, fetch_libraries, files_below
 from flota.cli.packaging.sources import own_sources
-from flota.v1.features import OLDEST_COMMIT, OLDEST_RELEASE
+from flota.integrations.package_files import SOURCES_FILE, VERSION, BadPackage, file_name
+from flota.model.features import OLDEST_COMMIT, OLDEST_RELEASE
 from flota.v1.upgrades_pb2 import Package
 
 _DEBIAN = Path(__file__).with_name("debian")

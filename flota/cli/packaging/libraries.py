@@ -16,8 +16,8 @@ from importlib.metadata import distribution
 from importlib.resources import files
 from pathlib import Path
 
-from flota.base import blocking_programs
-from flota.base.package_files import BadPackage
+from flota.base.processes import blocking_programs
+from flota.integrations.package_files import BadPackage
 
 # Every Python version for which uv.lock has the wheels of all libraries; a test compares the two.
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")

@@ -5,9 +5,9 @@ import json
 from importlib.metadata import distribution
 from pathlib import Path
 
-from flota.base import blocking_programs
-from flota.base.package_files import running_sources
+from flota.base.processes import blocking_programs
 from flota.cli.packaging.libraries import files_below
+from flota.integrations.package_files import running_sources
 from flota.v1.upgrades_pb2 import PackageSources
 
 FLOTA = Path(__file__).parents[2]

@@ -5,7 +5,7 @@ import time
 from importlib.metadata import version as version_of
 from itertools import zip_longest
 
-from flota.base.package_files import running_version
+from flota.integrations.package_files import running_version
 from flota.v1.upgrades_pb2 import PackageSources
 
 _BUILD = re.compile(r"\+build\.\d{14}\.[0-9a-f]+$")

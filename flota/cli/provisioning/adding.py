@@ -15,7 +15,6 @@ from pathlib import Path
 import grpc.aio
 
 from flota.base.background import TaskGroup
-from flota.base.package_files import file_name
 from flota.cli.failures import CommandFailed, fail_with
 from flota.cli.output.screen import echo
 from flota.cli.provisioning import addresses, checks, network_test, ssh_destinations
@@ -29,15 +28,16 @@ from flota.client.errors import ClientError
 from flota.client.nodes import change
 from flota.client.reconnect import until_answered
 from flota.client.session import Session, connect, failure_of
+from flota.integrations.package_files import file_name
+from flota.model.error_reasons import Reason, reason_from_text
 from flota.specs.networks.subnets import warnings_for_node
 from flota.specs.syntax.units import format_size
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, ListNetworksRequest, ListNodesRequest
-from flota.v1.error_reasons import Reason, reason_from_text
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
-# The directory in which a worker stores packages (worker/kept_packages.py).
+# The directory in which a worker stores packages (worker/calls/kept_packages.py).
 _KEPT = "/var/lib/flota/upgrade/packages"
 _MAX_MACHINES_AT_ONCE = 10
 # Seconds.

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from flota.cli.packaging.libraries import PROCESSORS, PYTHONS
 from flota.cli.provisioning.addresses import shared_versions
 from flota.cli.provisioning.facts import Facts, host_and_port
+from flota.model.networks.node_addresses import node_address
 from flota.specs.limits import CGROUP_REMEDY
 from flota.specs.syntax.units import format_size
-from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 
 from flota.base.wall_time import wall_time
 from flota.cli.provisioning.ssh import Machine, MachineFailed
-from flota.v1.address_ranges import Range, collapsed, parsed
-from flota.v1.node_addresses import node_address
+from flota.model.networks.address_ranges import Range, collapsed, parsed
+from flota.model.networks.node_addresses import node_address
 
 
 @dataclass(frozen=True)

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from flota.v1.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
-from flota.v1.node_reach import TUNNEL_PORT
+from flota.model.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
+from flota.model.networks.node_reach import TUNNEL_PORT
 
 _TUNNEL_DEVICES = "fl-wg_*"
 

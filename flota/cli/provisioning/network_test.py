@@ -27,12 +27,9 @@ from flota.client.errors import InvalidInput
 from flota.client.lines import multiline
 from flota.client.reconnect import until_answered
 from flota.client.session import Session
-from flota.specs.node_names import node_name
-from flota.v1.checks_pb2 import CheckedPort, CheckNetworksRequest, NetworkReport
-from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
-from flota.v1.node_addresses import node_address
-from flota.v1.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
-from flota.v1.node_reach import (
+from flota.model.networks.node_addresses import node_address
+from flota.model.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
+from flota.model.networks.node_reach import (
     data_path_of,
     has_tunnels,
     is_hidden,
@@ -41,6 +38,9 @@ from flota.v1.node_reach import (
     is_translated,
     is_tunnel_address,
 )
+from flota.specs.node_names import node_name
+from flota.v1.checks_pb2 import CheckedPort, CheckNetworksRequest, NetworkReport
+from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 from flota.v1.objects_pb2 import Cluster, Node
 
 # A node that has just joined may be busy, and its tunnels may need a moment.

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from flota.base.package_files import running_version
 from flota.cli.failures import CommandFailed
 from flota.cli.packaging import sources
 from flota.cli.packaging.versions import is_build_of, is_newer, own_version
@@ -15,6 +14,7 @@ from flota.cli.provisioning.facts import Facts
 from flota.cli.upgrade.packages import NoSwarmPackage, PackageFile, own_package, swarm_package
 from flota.client.lines import multiline
 from flota.client.session import Session
+from flota.integrations.package_files import running_version
 from flota.v1.objects_pb2 import Node
 
 # The package, or the failure to get it, by architecture.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from flota.client.errors import Forbidden
 from flota.client.lines import error_line
 from flota.client.session import Session
+from flota.model.error_reasons import Reason
 from flota.rpc.auth.rights import role_word
-from flota.v1.error_reasons import Reason
 from flota.v1.users_pb2 import GetCallerRequest, UserRole
 
 

@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from pathlib import Path
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.cli.session import warn
 from flota.client.addresses import DEFAULT_HOST, SSH, parts_of
 from flota.client.ssh import SUDO_WITH_PASSWORD, ask_sudo_password, ssh_command, sudo_passwords

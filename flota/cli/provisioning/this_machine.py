@@ -20,7 +20,7 @@ from pathlib import Path
 
 import click
 
-from flota.base.socket_files import GROUP
+from flota.base.files.socket_files import GROUP
 from flota.cli.failures import CommandFailed, fail_with
 from flota.cli.machine import installation
 from flota.cli.output.screen import echo

@@ -8,6 +8,8 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from flota.cli.failures import CommandFailed
+from flota.model.task_states import is_replica
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.node_names import node_name
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.slice_meaning import record_in_backup
@@ -18,9 +20,7 @@ from flota.v1.backups_pb2 import BackupRepository, BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.recovery_pb2 import LostNode, LostVolume
 from flota.v1.store_pb2 import StoreSnapshot
-from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import Mount, OnLoss, TaskState, Volume
-from flota.v1.volume_labels import ANONYMOUS
 
 
 class _Use(NamedTuple):

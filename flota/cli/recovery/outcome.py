@@ -10,6 +10,7 @@ from flota.client.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.session import Session
 from flota.client.waiting import are_confirmed
 from flota.client.watch import Selector, View
+from flota.model.task_states import is_terminal
 from flota.specs.recovery import DRILL_HOLD
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence
@@ -19,7 +20,6 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.problems_pb2 import Problem
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
 _COMPLETE = TaskState.TASK_STATE_COMPLETE

@@ -7,8 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import BinaryIO
 
-from flota.base.restic.access import ResticError
-from flota.base.restic.repository import choose, in_order
 from flota.base.wall_time import age_of
 from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
@@ -29,6 +27,8 @@ from flota.cli.recovery.target_contents import (
 )
 from flota.cli.volumes.backups import described
 from flota.client.formatting import seconds_of, since
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.repository import choose, in_order
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import Backup, read_backup
 from flota.rpc.errors import FlotaError, NotFound

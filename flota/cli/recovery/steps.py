@@ -7,8 +7,6 @@ from typing import NoReturn
 
 import grpc
 
-from flota.base.restic.access import ResticError
-from flota.base.restic.streams import fetch_stream
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.output.screen import echo
 from flota.cli.recovery.backup_selection import full_name, is_needed, unrestored_storage
@@ -17,9 +15,11 @@ from flota.client.formatting import since
 from flota.client.lines import multiline
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.streams import fetch_stream
+from flota.model.image_references import ImageReference
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, RecoverVolumeRequest
 from flota.v1.control_pb2 import GetJoinTokensRequest, ListNodesRequest
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image, ListImagesRequest, LoadImageRequest, TagImageRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume, Recovery

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from flota.base.restic.access import ResticError
-from flota.base.restic.listing import volume_names
-from flota.base.restic.repository import Repository
 from flota.cli.output.sizes import listed_size
 from flota.cli.recovery.catalog import Catalog
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.listing import volume_names
+from flota.integrations.restic.repository import Repository
+from flota.model.image_references import ImageReference
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
-from flota.v1.image_references import ImageReference
 
 _MAX_CONCURRENT = 4
 

@@ -173,7 +173,7 @@ def _usual() -> list[str]:
 
 
 def _standard_input() -> str:
-    from flota.v1.text_files import decoded
+    from flota.model.text_files import decoded
 
     if sys.stdin.isatty():
         raise BadFlag("standard input is a terminal: name a file, or pipe one in")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.cli.failures import CommandFailed
 from flota.cli.output.screen import echo
 from flota.client.stacks.inventory import services_of

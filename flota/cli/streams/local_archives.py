@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from flota.base.tars import BoundedTar
+from flota.base.files.tars import BoundedTar
 from flota.cli.failures import CommandFailed
 
 CHUNK = 64 << 10

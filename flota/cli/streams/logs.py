@@ -18,9 +18,9 @@ from flota.cli.output.screen import echo, escaped
 from flota.client.formatting import short_id
 from flota.client.logs import LineSink
 from flota.client.reconnect import is_manager_lost
+from flota.model.task_states import slot_name
 from flota.specs.line_breaks import LineBreaks, Previews
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
-from flota.v1.task_states import slot_name
 
 if TYPE_CHECKING:
     from flota.cli.arguments.log_options import LogFlags

@@ -16,10 +16,10 @@ from flota.client.errors import Missing, Unavailable
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
+from flota.model.task_states import is_terminal, task_name
 from flota.specs.services.task_names import splits_of
 from flota.specs.status_phrases import causes_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_terminal, task_name
 from flota.v1.tasks_pb2 import AttachStart, SignalTaskRequest
 from flota.v1.types_pb2 import TaskState
 

@@ -20,6 +20,7 @@ from flota.cli.service.shortfalls import shortfalls
 from flota.client.summaries import display_name
 from flota.client.waiting import failure_report
 from flota.client.watch import Selector, View, watch_until
+from flota.model.task_states import is_wanted
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.drains import Drain, drain_of
@@ -28,7 +29,6 @@ from flota.specs.services.service_tasks import reason
 from flota.specs.services.task_warnings import about_killed, was_killed
 from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.task_states import is_wanted
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -161,7 +161,7 @@ async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emp
 async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
     """Return a line for each volume that is still on the node, and whether any of these volumes can move."""
     from flota.cli.volumes.moves import activity
-    from flota.v1.volume_moves import is_unfinished
+    from flota.model.volumes.volume_moves import is_unfinished
     from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest
 
     try:

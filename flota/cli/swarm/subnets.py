@@ -121,9 +121,9 @@ async def _moved(session: Session, cluster: Cluster) -> list[Network]:
 
 def retired_addresses(network: Network, tasks: Iterable[Task]) -> Iterator[tuple[Task, str]]:
     """The tasks that still have an address from before the network was renumbered, each with that address."""
+    from flota.model.networks.address_ranges import parsed
+    from flota.model.task_states import is_terminal
     from flota.specs.networks.subnets import overlap
-    from flota.v1.address_ranges import parsed
-    from flota.v1.task_states import is_terminal
 
     retired = parsed(network.retired.subnets)
     for task in tasks if retired else ():

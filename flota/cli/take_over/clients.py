@@ -20,15 +20,15 @@ from flota.base.background import cancel
 from flota.cli.session import Session
 from flota.client.errors import ClientError
 from flota.client.watch import Selector, View, watch_until
+from flota.model.networks.network_options import HOST, is_in_lan
+from flota.model.task_states import is_terminal
 from flota.specs.ownership import STACK
 from flota.specs.volumes.writers import lasting_volumes
 from flota.stacks.model import Stack
 from flota.v1.control_pb2 import ListNetworksRequest
 from flota.v1.local_pb2 import ListVolumesRequest
-from flota.v1.network_options import HOST, is_in_lan
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import PortConfig, TaskState
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.base.take_over_journal import FormerState
+from flota.integrations.take_over_journal import FormerState
 
 PROJECT = "com.docker.compose.project"
 NO_RESTART = "no"

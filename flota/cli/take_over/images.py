@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from flota.cli.take_over.facts import DockerImage, Facts, containers_of, key_of
+from flota.model.image_references import ImageReference
 from flota.specs.image_ownership import image_key
-from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import ServiceSpec
 
 

@@ -1,4 +1,7 @@
-"""Reads, writes and locks the journals of this machine's take-overs. base/take_over_journal.py has their content."""
+"""Reads, writes and locks the journals of this machine's take-overs.
+
+flota/integrations/take_over_journal.py has their content.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.format_versions import Unreadable, existing, json_text
-from flota.base.take_over_journal import FOLDER, FormerState, Journal, Phase, lock_of, read_journal
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.format_versions import Unreadable, existing, json_text
 from flota.cli.failures import CommandFailed
+from flota.integrations.take_over_journal import FOLDER, FormerState, Journal, Phase, lock_of, read_journal
 
 __all__ = ["FormerState", "Journal", "Journals", "Phase"]
 

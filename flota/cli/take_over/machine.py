@@ -27,9 +27,9 @@ from flota.client.registry_auth import credentials_for
 from flota.client.stacks import actions
 from flota.client.stacks.inventory import history
 from flota.client.stacks.reporting import Options
+from flota.model.image_references import ImageReference
 from flota.stacks.records import CONVERGED
 from flota.v1.control_pb2 import CreateNetworkRequest
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image, InspectImageRequest, LoadImageRequest, PullImageRequest, TagImageRequest
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount

@@ -13,10 +13,10 @@ from typing import Any
 
 from flota.cli.take_over.containers import PROJECT
 from flota.cli.take_over.facts import Facts, key_of
+from flota.model.networks.network_options import ENCRYPTED_OPTION, IPVLAN, MACVLAN, MTU_OPTION, PREDEFINED, is_in_lan
 from flota.specs.errors import SpecError
 from flota.specs.ownership import STACK
 from flota.specs.rules.network import check_network
-from flota.v1.network_options import ENCRYPTED_OPTION, IPVLAN, MACVLAN, MTU_OPTION, PREDEFINED, is_in_lan
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import Annotations
 

@@ -21,6 +21,8 @@ from flota.client import volume_data
 from flota.client.errors import ClientError
 from flota.client.image_pins import is_in_registry, registry_digest
 from flota.client.stacks.inventory import services_of
+from flota.model.image_references import ImageReference
+from flota.model.task_states import is_terminal
 from flota.specs.image_ownership import image_key
 from flota.stacks.compose.loading import project_folder
 from flota.stacks.default_files import DEFAULT_FILES
@@ -33,11 +35,9 @@ from flota.v1.control_pb2 import (
     ListServicesRequest,
     ListTasksRequest,
 )
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import ListVolumesRequest
 from flota.v1.objects_pb2 import Network
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Mount
 
 # The limits of the search for container names, for each bind mount.

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import grpc.aio
 
-from flota.base.package_files import CHUNK_SIZE, BadPackage, describe, pack_installed, running_version
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.output.screen import echo
 from flota.cli.packaging.versions import debian_version, own_version
@@ -20,6 +19,7 @@ from flota.cli.upgrade.plan import in_order, is_manager, name_of
 from flota.client.errors import ClientError
 from flota.client.reconnect import until_answered
 from flota.client.session import Session
+from flota.integrations.package_files import CHUNK_SIZE, BadPackage, describe, pack_installed, running_version
 from flota.v1.objects_pb2 import Node
 from flota.v1.upgrades_pb2 import (
     CheckReleasesRequest,

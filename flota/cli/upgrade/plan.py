@@ -14,9 +14,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
+from flota.model.features import LEVEL, is_too_old
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_expected_back
-from flota.v1.features import LEVEL, is_too_old
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from flota.cli.packaging import sources
 from flota.cli.upgrade.plan import Snapshot, in_order, name_of
 from flota.client.lines import multiline
-from flota.v1.features import OLDEST_COMMIT, OLDEST_LEVEL, OLDEST_RELEASE, is_too_old, level_of
+from flota.model.features import OLDEST_COMMIT, OLDEST_LEVEL, OLDEST_RELEASE, is_too_old, level_of
 from flota.v1.types_pb2 import NodeState
 
 

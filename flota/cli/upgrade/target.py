@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
-from flota.base.package_files import running_version
 from flota.cli.failures import CommandFailed
 from flota.cli.packaging import sources
 from flota.cli.packaging.libraries import PROCESSORS
 from flota.cli.packaging.versions import build_version, is_build_of, is_newer, own_version, release_of
 from flota.cli.upgrade.plan import Snapshot, hindrance, in_order, is_done, name_of, offered
 from flota.cli.upgrade.release_gap import gap_to
+from flota.integrations.package_files import running_version
 from flota.v1.objects_pb2 import Node
 from flota.v1.upgrades_pb2 import NodeRelease, Package, PackageSources
 

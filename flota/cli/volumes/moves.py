@@ -13,8 +13,8 @@ from flota.cli.output.progress_bar import ProgressBar
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
 from flota.client.reconnect import until_true
+from flota.model.volumes.volume_moves import is_unfinished
 from flota.v1.objects_pb2 import VolumeMove
-from flota.v1.volume_moves import is_unfinished
 from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest, VolumeMoveStatus
 
 if TYPE_CHECKING:

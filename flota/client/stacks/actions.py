@@ -25,13 +25,13 @@ from flota.client.stacks.large.deploy_lock import who
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.queueing import Call, submit
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
+from flota.model.networks.network_options import PREDEFINED
 from flota.specs.findings import Finding, Severity, at_least
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import DeployPlan
 from flota.stacks.records import stack_of
 from flota.stacks.translation.names import IMAGE
 from flota.v1 import stack_pb2 as api
-from flota.v1.network_options import PREDEFINED
 
 if TYPE_CHECKING:
     from flota.client.session import Session

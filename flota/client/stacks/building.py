@@ -19,6 +19,8 @@ import grpc
 from flota.base.background import TaskGroup
 from flota.client.building import Options, images_used, read_dockerfile
 from flota.client.errors import ClientError
+from flota.model.image_references import ImageReference
+from flota.model.platforms import ALSO, architecture_in, architecture_of, normal_architecture
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
 from flota.specs.image_ownership import BUILT_FOR
 from flota.stacks.build_architectures import Swarm, architectures_for, bases, builds_used_by, targets
@@ -26,9 +28,7 @@ from flota.stacks.build_order import prerequisites, providers
 from flota.stacks.errors import one_line
 from flota.stacks.translation.builds import Build
 from flota.stacks.translation.ordering import in_order
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image
-from flota.v1.platforms import ALSO, architecture_in, architecture_of, normal_architecture
 from flota.v1.specs_pb2 import ContainerSpec, ImageVariant, ServiceSpec
 from flota.v1.types_pb2 import Mount, Platform
 

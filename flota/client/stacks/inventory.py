@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from flota.client.errors import Missing
+from flota.model.stack_records import is_record
 from flota.stacks.model import StackState
 from flota.stacks.records import from_config, unpack
 from flota.stacks.translation.names import NAMESPACE
-from flota.v1.stack_records import is_record
 
 if TYPE_CHECKING:
     from flota.client.session import Session

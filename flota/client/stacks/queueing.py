@@ -14,8 +14,8 @@ from flota.client.errors import Conflict, Forbidden, Refused
 from flota.client.lines import error_line
 from flota.client.reconnect import until_true
 from flota.client.stacks.reporting import Reporter
+from flota.model.ids import new_id
 from flota.rpc.errors import names_in, reason_of
-from flota.v1.ids import new_id
 from flota.v1.stack_pb2 import QueueForStackRequest, QueueForStackResponse, RunOptions
 
 if TYPE_CHECKING:

@@ -23,9 +23,9 @@ from flota.docker_api.buildkit.messages_pb2 import (
     Name,
     Packet,
 )
+from flota.model.text_files import decoded
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.dockerfile.context_paths import EVERYTHING
-from flota.v1.text_files import decoded
 
 _HUB = "docker.io"
 # BuildKit asks for Docker Hub's credentials with this name.

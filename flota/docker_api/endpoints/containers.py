@@ -23,6 +23,7 @@ from flota.docker_api.streams import Streaming
 from flota.docker_api.translation import container
 from flota.docker_api.translation.container_inspected import inspected, with_links, without_own_alias
 from flota.docker_api.translation.host_config import driver_options
+from flota.model.task_states import is_terminal, task_name
 from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied
 from flota.specs.docker_api.filters import select
 from flota.specs.services.command_lines import PS_NAMES_ONLY, PS_REFUSAL, is_default_ps
@@ -35,7 +36,6 @@ from flota.v1.containers_pb2 import (
 )
 from flota.v1.local_pb2 import ListVolumesRequest
 from flota.v1.objects_pb2 import Network, Task
-from flota.v1.task_states import is_terminal, task_name
 from flota.v1.tasks_pb2 import SignalTaskRequest, TopRequest
 
 # A filter value that matches nothing, for `ancestor` and `id` filters without a match.

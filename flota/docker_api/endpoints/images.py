@@ -16,6 +16,7 @@ from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.streams import Streaming, passed_on
 from flota.docker_api.translation import image as shapes
 from flota.docker_api.translation.fields import Fields, parse_json
+from flota.model.platforms import normal_architecture
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.docker_api.filters import select
 from flota.v1.local_pb2 import (
@@ -36,7 +37,6 @@ from flota.v1.local_pb2 import (
     SaveImageRequest,
     TagImageRequest,
 )
-from flota.v1.platforms import normal_architecture
 from flota.v1.types_pb2 import Platform
 
 

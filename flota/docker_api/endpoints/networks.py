@@ -15,6 +15,8 @@ from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import container, requests
 from flota.docker_api.translation.machine import is_manager
 from flota.docker_api.translation.unsupported import refuse_of_bridge
+from flota.model.networks.network_options import BRIDGE, ENCRYPTED_OPTION, PREDEFINED
+from flota.model.task_states import is_terminal
 from flota.rpc.errors import AlreadyExists, NotFound, Unsupported
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
@@ -34,10 +36,8 @@ from flota.v1.control_pb2 import (
     RemoveNetworkRequest,
 )
 from flota.v1.local_pb2 import InfoRequest
-from flota.v1.network_options import BRIDGE, ENCRYPTED_OPTION, PREDEFINED
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import PortConfig, TaskState
 
 # While tasks on a network are stopping, its removal is retried every _PAUSE seconds for up to _TIMEOUT seconds. A

@@ -6,6 +6,7 @@ from aiohttp import web
 
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import requests
+from flota.model.stack_records import RECORD, is_record
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
 from flota.specs.docker_api.swarm_filters import FILES
@@ -24,7 +25,6 @@ from flota.v1.control_pb2 import (
     UpdateSecretRequest,
 )
 from flota.v1.objects_pb2 import Config, Secret
-from flota.v1.stack_records import RECORD, is_record
 from flota.v1.types_pb2 import Version
 
 

@@ -10,6 +10,7 @@ from aiohttp import web
 from flota.docker_api import rotations, sharing
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import original_spec, requests
+from flota.model.networks.network_options import DEFAULT_NETWORK, HOST, NONE
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
@@ -27,7 +28,6 @@ from flota.v1.control_pb2 import (
     RemoveServiceRequest,
     UpdateServiceRequest,
 )
-from flota.v1.network_options import DEFAULT_NETWORK, HOST, NONE
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NetworkAttachmentConfig, Version

@@ -25,6 +25,10 @@ from flota.docker_api.translation.standalone import (
     update_of,
 )
 from flota.docker_api.translation.standalone_mounts import lenders
+from flota.model.error_reasons import Reason
+from flota.model.links import parse_link
+from flota.model.networks.network_options import BINDING_OPTION, BRIDGE, HOST, NONE, SHARED
+from flota.model.platforms import normal_architecture
 from flota.rpc.errors import InvalidArgument, NotFound, Unsupported, reason_of
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
@@ -38,12 +42,8 @@ from flota.v1.containers_pb2 import (
     UpdateContainerRequest,
 )
 from flota.v1.control_pb2 import GetNetworkRequest
-from flota.v1.error_reasons import Reason
-from flota.v1.links import parse_link
 from flota.v1.local_pb2 import InfoRequest, InspectImageRequest
-from flota.v1.network_options import BINDING_OPTION, BRIDGE, HOST, NONE, SHARED
 from flota.v1.objects_pb2 import Network, Task
-from flota.v1.platforms import normal_architecture
 from flota.v1.types_pb2 import NetworkAttachmentConfig
 
 # flota's error → the text that Docker's CLI maps to exit status 127 or 126.

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from flota.docker_api.translation.fields import Fields, parse_json
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import InvalidArgument, Unsupported
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import BuildImageRequest, GetBuildCacheResponse, Image
 
 # The id of the build cache, which is listed as one entry.

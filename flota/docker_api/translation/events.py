@@ -10,16 +10,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.model.container_labels import container_labels
+from flota.model.ids import container_id
+from flota.model.stack_records import is_record
+from flota.model.task_states import task_name
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.values import word
-from flota.v1.container_labels import container_labels
 from flota.v1.containers_pb2 import ContainerEvent
 from flota.v1.control_pb2 import WatchMessage
-from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import NodeState, UpdateStatus
 
 KINDS = ("service", "node", "secret", "config", "network")

@@ -13,17 +13,17 @@ from typing import Any
 from flota.docker_api.translation.container import Local, network_mode, program
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_options import THROTTLES
+from flota.model.host_lines import DOMAIN
+from flota.model.masked_paths import MASKED, READ_ONLY
+from flota.model.networks.network_options import SHARED
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.docker_api.values import word
 from flota.specs.docker_json import shown_host_config, to_json
 from flota.specs.syntax.security_options import written
 from flota.v1.containers_pb2 import PlainContainer
-from flota.v1.host_lines import DOMAIN
-from flota.v1.masked_paths import MASKED, READ_ONLY
-from flota.v1.network_options import SHARED
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, PortConfig, RestartPolicy
-from flota.v1.volume_labels import ANONYMOUS
 
 Json = dict[str, Any]
 _SHM = "/dev/shm"

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from flota.docker_api.translation.fields import UINT64, Fields
+from flota.model.networks.network_options import SHARED
 from flota.rpc.errors import InvalidArgument
 from flota.specs.errors import BadValue
 from flota.specs.syntax.devices import parse_device_rule
 from flota.v1.containers_pb2 import HostOptions, Throttle
-from flota.v1.network_options import SHARED
 
 THROTTLES = {
     "BlkioDeviceReadBps": Throttle.KIND_READ_BYTES,

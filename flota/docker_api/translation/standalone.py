@@ -19,6 +19,10 @@ from flota.docker_api.translation.fields import INT32, Fields
 from flota.docker_api.translation.host_config import asked_after_update, asked_to_remember
 from flota.docker_api.translation.host_options import host_options
 from flota.docker_api.translation.standalone_mounts import Lent, mounts
+from flota.model import log_drivers
+from flota.model.host_lines import DOMAIN
+from flota.model.links import parse_link
+from flota.model.networks.network_options import BRIDGE, SHARED
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.container_settings import command_words, entrypoint_words
 from flota.specs.docker_json import read_host_config
@@ -28,11 +32,7 @@ from flota.specs.rules.container import check_signal
 from flota.specs.syntax.devices import GPU
 from flota.specs.syntax.hosts import parse_host
 from flota.specs.syntax.security_options import security_options
-from flota.v1 import log_drivers
 from flota.v1.containers_pb2 import PlainContainer, UpdateContainerRequest
-from flota.v1.host_lines import DOMAIN
-from flota.v1.links import parse_link
-from flota.v1.network_options import BRIDGE, SHARED
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import (
     Driver,

@@ -10,11 +10,11 @@ from typing import Any
 
 from flota.docker_api.translation.containers import mount
 from flota.docker_api.translation.fields import Fields
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.container_settings import volume_paths
 from flota.specs.syntax.tmpfs_options import DEFAULT_TMPFS_OPTIONS, is_tmpfs_option
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import ANONYMOUS
 
 _SHM = "/dev/shm"
 _UNITS = {"": 1, "b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}

@@ -11,11 +11,20 @@ from typing import Any
 
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_options import THROTTLES
+from flota.model.masked_paths import MASKED, READ_ONLY
+from flota.model.networks.mac_addresses import mac_of
+from flota.model.networks.network_options import (
+    BINDING_OPTION,
+    FALSE,
+    IPVLAN,
+    MACVLAN,
+    MTU_OPTION,
+    SHARED,
+    TOGETHER_OPTION,
+    TRUE,
+)
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.syntax.security_options import security_options
-from flota.v1.mac_addresses import mac_of
-from flota.v1.masked_paths import MASKED, READ_ONLY
-from flota.v1.network_options import BINDING_OPTION, FALSE, IPVLAN, MACVLAN, MTU_OPTION, SHARED, TOGETHER_OPTION, TRUE
 
 _OF_WINDOWS = ("CpuCount", "CpuPercent", "IOMaximumIOps", "IOMaximumBandwidth")
 # Name in HostConfig → values that change nothing.

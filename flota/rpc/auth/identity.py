@@ -11,8 +11,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from flota.base.durable_files import sync_directory
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import sync_directory
+from flota.base.files.path_checks import exists
 from flota.rpc.auth import x509_facts
 from flota.v1.types_pb2 import NodeRole
 

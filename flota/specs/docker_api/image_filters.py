@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from flota.model.image_references import ImageReference
 from flota.specs.docker_api.filters import FilterValues, Table
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image
 
 

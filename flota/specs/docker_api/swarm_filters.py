@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
+from flota.model.networks.network_options import PREDEFINED
+from flota.model.task_states import short_name, slot_name, task_name
+from flota.model.volumes.volume_use import is_dangling
 from flota.specs.defaults import mode_of
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import FilterValues, Table
-from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Network, Node, Service, Task
-from flota.v1.task_states import short_name, slot_name, task_name
 from flota.v1.types_pb2 import Volume
-from flota.v1.volume_use import is_dangling
 
 _MODES = ("replicated", "global", "replicated-job", "global-job")
 _DESIRED_STATES = ("accepted", "ready", "running", "complete", "shutdown", "remove")

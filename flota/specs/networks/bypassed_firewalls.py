@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from flota.model.networks.port_ranges import PortRange
 from flota.specs.enum_names import word
 from flota.specs.networks.port_conflicts import short_list
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import BypassedPorts, Node
-from flota.v1.port_ranges import PortRange
 from flota.v1.types_pb2 import NodeState, PortConfig
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from flota.model.task_states import is_terminal, is_wanted
 from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
@@ -17,7 +18,6 @@ from flota.specs.rollout.slots import name_of, state_word
 from flota.specs.services.service_tasks import reason
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import TaskState
 
 

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable
 
+from flota.model.networks.listening_ports import exposed_ports, ports_in_words, reported_ports, retargeted
+from flota.model.networks.target_ports import target_ports_of
 from flota.specs.services.service_tasks import is_another, place_of
 from flota.specs.sort_keys import slot_order
 from flota.specs.syntax.wait_for_ports import declared_ports, ports_text
-from flota.v1.listening_ports import exposed_ports, ports_in_words, reported_ports, retargeted
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.target_ports import target_ports_of
 
 
 def targets_of(spec: ServiceSpec) -> set[int]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
+from flota.model.task_states import is_presumed_lost, is_replica, is_terminal, short_name, slot_name
 from flota.specs.constraints import placement_selects
 from flota.specs.incremental import Steps, at_once
 from flota.specs.node_availability import availability
@@ -45,7 +46,6 @@ from flota.specs.services.service_tasks import (
 )
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, short_name, slot_name
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, RolloutCause, TaskState
 
 RUN_ONCE = 'if it is meant to run once, set restart: "no" in its Compose file, or --restart-condition none'

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from flota.model.task_states import ORCHESTRATED, is_release, is_replica, is_terminal, kind_of
 from flota.specs.constraints import placement_selects
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.incremental import Steps, at_once, first, select
@@ -38,7 +39,6 @@ from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import ORCHESTRATED, is_release, is_replica, is_terminal, kind_of
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
 _MAX_NAMES = 5

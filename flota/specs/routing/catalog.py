@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.definitions import read_file
@@ -23,7 +24,6 @@ from flota.specs.versions import (
     without_replaced,
 )
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
-from flota.v1.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 
+from flota.model.text_files import decoded
 from flota.specs.errors import SpecError
 from flota.specs.syntax.traefik import Sections
-from flota.v1.text_files import decoded
 
 # The maximum file size, kept small because managers parse the file on the event loop that carries heartbeats.
 LARGEST = 32 << 10

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import parse_qs
 
-from flota.v1.reverse_proxy import BY_SERVER_NAME
-from flota.v1.route_order import normal_path, rank, router_order, tls_of_hosts
-from flota.v1.route_patterns import translate
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME
+from flota.model.routes.route_order import normal_path, rank, router_order, tls_of_hosts
+from flota.model.routes.route_patterns import translate
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition
 
 

@@ -11,14 +11,14 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
+from flota.model.routes.reverse_proxy import MAX_FORWARDED
+from flota.model.routes.route_order import normal_escapes
+from flota.model.routes.route_patterns import LONGEST, literal, replacement_parts, translate
 from flota.specs.errors import BadValue
 from flota.specs.routing.definitions import SEPARATOR
 from flota.specs.rules import routes as rules
 from flota.specs.syntax.traefik import is_true, split_list
 from flota.specs.syntax.units import parse_duration
-from flota.v1.reverse_proxy import MAX_FORWARDED
-from flota.v1.route_order import normal_escapes
-from flota.v1.route_patterns import LONGEST, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep
 
 # Middlewares and options that can be ignored, because they neither restrict access nor change a request's target.

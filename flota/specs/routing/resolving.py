@@ -11,6 +11,15 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
+from flota.model.routes.reverse_proxy import (
+    BY_SERVER_NAME,
+    MAX_HEADER_BYTES,
+    MIDDLEWARES,
+    PURPOSE,
+    USUAL_PORT,
+    title_of,
+)
+from flota.model.routes.route_order import GUARDS, is_guarded, normal_path, own_steps
 from flota.specs.errors import BadValue
 from flota.specs.routing.catalog import Catalog, Scope, Source
 from flota.specs.routing.matching import Request, has_regex, route_for
@@ -18,8 +27,6 @@ from flota.specs.routing.middlewares import ErrorPages, Options, error_pages, st
 from flota.specs.rules.routes import header_bytes
 from flota.specs.syntax.traefik import is_true, left_to, routes_of_labels
 from flota.v1.objects_pb2 import Service
-from flota.v1.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, MIDDLEWARES, PURPOSE, USUAL_PORT, title_of
-from flota.v1.route_order import GUARDS, is_guarded, normal_path, own_steps
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
 
 # Traefik's entry points may have any name. By convention, these names mean port 80 and port 443. A middleware config

@@ -9,6 +9,7 @@ import signal
 from collections.abc import Iterable
 from functools import partial
 
+from flota.model.host_lines import HOST_GATEWAY
 from flota.specs.enum_names import check_word
 from flota.specs.errors import BadValue, SpecError, check_each, within
 from flota.specs.limits import MAX_SIGNAL, ULIMITS
@@ -18,7 +19,6 @@ from flota.specs.rules.names import check_duration, check_labels, check_unique, 
 from flota.specs.rules.templates import check_template
 from flota.specs.services.health_checks import parse_http_target
 from flota.specs.services.secret_variables import find_secret, secrets_in
-from flota.v1.host_lines import HOST_GATEWAY
 from flota.v1.specs_pb2 import ContainerSpec, ImageVariant
 from flota.v1.types_pb2 import ConfigChange, Device, DnsConfig, FileTarget, HealthConfig, Ulimit
 

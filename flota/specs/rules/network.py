@@ -4,9 +4,7 @@ import ipaddress
 import re
 from collections.abc import Collection, Mapping
 
-from flota.specs.errors import NotSupported, Path, SpecError, check_each, within
-from flota.specs.rules.names import check_annotations, check_network_name
-from flota.v1.network_options import (
+from flota.model.networks.network_options import (
     ENCRYPTED_OPTION,
     FALSE,
     IPVLAN,
@@ -23,6 +21,8 @@ from flota.v1.network_options import (
     TRUE,
     is_in_lan,
 )
+from flota.specs.errors import NotSupported, Path, SpecError, check_each, within
+from flota.specs.rules.names import check_annotations, check_network_name
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig
 

@@ -2,6 +2,9 @@
 
 import math
 
+from flota.model.image_references import ImageReference
+from flota.model.networks.network_options import keeps_address
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME
 from flota.specs.defaults import mode_of
 from flota.specs.enum_names import check_word
 from flota.specs.errors import SpecError
@@ -11,10 +14,7 @@ from flota.specs.services.replicas import cpu_base
 from flota.specs.syntax.rollout import percent_text, steps_text
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes, written_alone
-from flota.v1.image_references import ImageReference
-from flota.v1.network_options import keeps_address
 from flota.v1.releases_pb2 import CanaryConfig
-from flota.v1.reverse_proxy import BY_SERVER_NAME
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import OnLoss, PortConfig
 

@@ -5,11 +5,11 @@ import re
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from urllib.parse import urlsplit
 
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, is_user, place_of
+from flota.model.routes.route_order import normal_path
+from flota.model.routes.route_patterns import LONGEST, BadPattern, translate
 from flota.specs.errors import SpecError, check_each
 from flota.specs.rules.names import check_duration
-from flota.v1.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, is_user, place_of
-from flota.v1.route_order import normal_path
-from flota.v1.route_patterns import LONGEST, BadPattern, translate
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 

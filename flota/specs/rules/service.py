@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from flota.model.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
+from flota.model.networks.port_ranges import PortRange, has_repeated_port, port_ranges
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.enum_names import check_word, word
 from flota.specs.errors import BadValue, NotSupported, SpecError, within
@@ -34,8 +36,6 @@ from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.syntax.wait_for_ports import declared_ports
 from flota.specs.volumes.backup_rules import check_backups
 from flota.specs.volumes.copy_rules import check_copied_volumes
-from flota.v1.network_options import STABLE_ADDRESS_OPTION, keeps_address
-from flota.v1.port_ranges import PortRange, has_repeated_port, port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Balance, Dependency, EndpointSpec, PortConfig, RebalancePolicy, UpdateConfig
 

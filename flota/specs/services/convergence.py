@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from flota.model.task_states import is_terminal, is_wanted
 from flota.specs.incremental import Steps, at_once, select
 from flota.specs.rollout import status, updates
 from flota.specs.rollout.lifecycle import awaits_ports
@@ -33,7 +34,6 @@ from flota.specs.services.task_warnings import (
 from flota.specs.wording import readable
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
-from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
 # Seconds that the countdown shows until the leader has stored the end of the monitor time.

@@ -3,10 +3,10 @@
 import copy
 from collections.abc import Iterable
 
+from flota.model.image_references import ImageReference
+from flota.model.platforms import architecture_of
 from flota.specs.constraints import node_fits, placement_selects
-from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.platforms import architecture_of
 from flota.v1.specs_pb2 import ImageVariant, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Mount
 

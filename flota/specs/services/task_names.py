@@ -15,11 +15,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from flota.model.task_states import is_ready, is_replica, is_running, slot_name
 from flota.specs.rollout.lifecycle import is_desired_to_run
 from flota.specs.services.service_tasks import is_outdated, task_order
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_ready, is_replica, is_running, slot_name
 from flota.v1.types_pb2 import NodeState
 
 # Lists shorten ids to this length. A shorter prefix is matched only against task ids, not container or service ids.

@@ -5,11 +5,11 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
+from flota.model.task_states import is_maintenance, kind_of_slot, task_name, template_slot
 from flota.templates import Row, Strings, Template, TemplateError
 from flota.templates.work import TooMuchWork, Work
 from flota.v1.objects_pb2 import Config, Node, Secret, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
-from flota.v1.task_states import is_maintenance, kind_of_slot, task_name, template_slot
 from flota.v1.types_pb2 import Platform
 
 # Returns the secret or config with the given id.

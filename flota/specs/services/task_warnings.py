@@ -3,6 +3,7 @@
 import signal
 from collections.abc import Iterable, Iterator, Sequence
 
+from flota.model.routes.route_order import backend_port
 from flota.specs.ownership import STACK
 from flota.specs.rollout import status
 from flota.specs.rollout.lifecycle import Phase, classify, lacks_listed_port
@@ -14,7 +15,6 @@ from flota.specs.status_phrases import causes_of
 from flota.specs.syntax.units import NANO, format_size
 from flota.specs.wording import PLACEMENT_HINT
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.route_order import backend_port
 from flota.v1.types_pb2 import PortConfig, TaskState
 
 _KILLED = 128 + signal.SIGKILL

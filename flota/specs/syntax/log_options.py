@@ -3,9 +3,9 @@
 from collections.abc import MutableMapping
 from contextlib import suppress
 
+from flota.model import log_drivers
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import parse_size
-from flota.v1 import log_drivers
 
 
 def normalize_sizes(options: MutableMapping[str, str]) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import csv
 import io
 
+from flota.model.routes.reverse_proxy import AUTH_ONLY, LATCH, allowed_of, place_of
 from flota.specs.errors import BadValue, did_you_mean
 from flota.specs.syntax.pairs import split_fields
 from flota.specs.syntax.ports import port_number
 from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration, parse_size
-from flota.v1.reverse_proxy import AUTH_ONLY, LATCH, allowed_of, place_of
 from flota.v1.routes_pb2 import HttpRoute
 
 FORM = "HOST[/PATH] is needed, such as shop.example.com, *.example.com/api or /api for any host"

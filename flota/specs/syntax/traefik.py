@@ -11,11 +11,11 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
+from flota.model.routes.reverse_proxy import BY_SERVER_NAME, LATCH, PORTS, place_of
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.rules.routes import MAX_CONDITIONS, check_condition, check_route, is_host, is_path, route_key
 from flota.specs.syntax.ports import port_number
 from flota.specs.syntax.traefik_rules import Alternative, Unknown, parse_rule
-from flota.v1.reverse_proxy import BY_SERVER_NAME, LATCH, PORTS, place_of
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig

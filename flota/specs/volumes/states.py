@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol, TypeVar
 
+from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.specs.volumes.history import are_related, contains, head
 from flota.v1.types_pb2 import VolumeHistory
-from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 T = TypeVar("T")

@@ -9,14 +9,16 @@ from typing import Any
 
 import structlog
 
-from flota.base import http_requests, programs
-from flota.manager.controllers.acme import dns_command, records
-from flota.manager.controllers.acme.settings import Settings
+from flota.base import http_requests
+from flota.base.processes import programs
+from flota.manager.certificates import dns_command
+from flota.manager.certificates.settings import Settings
+from flota.manager.controllers.acme import records
 from flota.manager.store import Store
 from flota.manager.store.versions import secrets_for
+from flota.model.routes.reverse_proxy import ACCOUNT, CHALLENGE, CHALLENGED_HOST, EAB, PURPOSE
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Secret
-from flota.v1.reverse_proxy import ACCOUNT, CHALLENGE, CHALLENGED_HOST, EAB, PURPOSE
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("acme")

@@ -15,23 +15,23 @@ from typing import Any
 import structlog
 
 from flota.manager.ca.certificates import EARLIEST
+from flota.manager.certificates.certificate_info import Facts, read
+from flota.manager.certificates.internal_ca import Authority, is_internal
+from flota.manager.certificates.settings import Settings, settings_of
 from flota.manager.controllers.acme import client_process, records
-from flota.manager.controllers.acme.certificate_info import Facts, read
 from flota.manager.controllers.acme.client_process import Refused
-from flota.manager.controllers.acme.internal_ca import Authority, is_internal
 from flota.manager.controllers.acme.plan import Failure, due_times, hosts_of, is_hasty, next_check, plan, time_in_window
 from flota.manager.controllers.acme.records import Stored, routing_services
-from flota.manager.controllers.acme.settings import Settings, settings_of
 from flota.manager.operations import Operations
 from flota.manager.store import Transaction, WatchClosed
 from flota.manager.store.references import INDEX, SECRET
 from flota.manager.store.versions import secrets_for
+from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.site_certificates import ByHost, is_valid
 from flota.rpc.errors import InvalidArgument
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster
-from flota.v1.reverse_proxy import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 
 _log = structlog.get_logger("acme")
 _SERVER, _CONTACT = records.SERVER_FAILURE, records.CONTACT_FAILURE

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from flota.base.backoff import doubled
-from flota.manager.controllers.acme.certificate_info import Facts
+from flota.manager.certificates.certificate_info import Facts
 from flota.rpc.auth.site_certificates import ByHost
 from flota.specs.syntax.traefik import takes_labels
 from flota.v1.objects_pb2 import Service

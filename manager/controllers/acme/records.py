@@ -10,16 +10,16 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
+from flota.manager.certificates.certificate_info import Facts
 from flota.manager.clock import seconds, timestamp
-from flota.manager.controllers.acme.certificate_info import Facts
 from flota.manager.controllers.acme.plan import Failure
 from flota.manager.operations import Operation, Operations, managed_secrets
 from flota.manager.operations.routes import on_proxy_ports
 from flota.manager.store import Store, Transaction
+from flota.model.routes.reverse_proxy import ISSUER, PURPOSE
 from flota.rpc.auth.callers import Caller
 from flota.specs.dashboard import as_service
 from flota.v1.objects_pb2 import CertificateRetry, Cluster, Secret, Service
-from flota.v1.reverse_proxy import ISSUER, PURPOSE
 
 # Labels of a certificate's secret. SOURCE holds Settings.source. OBTAINED holds the Unix time of issuance. ADVICE holds
 # the renewal time that the server suggests, as "ARI_ID SECONDS".

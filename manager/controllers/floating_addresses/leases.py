@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 
-from flota.v1.floating_addresses import LEASE, MARGIN
+from flota.model.networks.floating_addresses import LEASE, MARGIN
 from flota.v1.objects_pb2 import FloatingAddress
 
 Key = tuple[str, int]

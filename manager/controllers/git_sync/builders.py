@@ -13,19 +13,19 @@ from pathlib import Path
 from typing import Any
 
 from flota.base.background import to_the_end
-from flota.base.git import GitError
+from flota.integrations.git import GitError
 from flota.manager.dispatcher.images.holders import ImageHolders
+from flota.manager.eligibility.nodes import NodeInfo
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.scheduler.node_snapshot import snapshot_of
-from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.store import Store
+from flota.model.platforms import architecture_in, architecture_of
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.rpc.servers import local_server
 from flota.specs.node_names import node_name
 from flota.v1 import local_pb2_grpc
 from flota.v1.local_pb2 import AgentStatusRequest, AgentStatusResponse, BuildImageMessage, BuildImageRequest
 from flota.v1.objects_pb2 import Node
-from flota.v1.platforms import architecture_in, architecture_of
 from flota.v1.releases_pb2 import SOURCE_FAULT_DISK_FULL, SOURCE_FAULT_UNSPECIFIED
 from flota.v1.types_pb2 import NodePressure, NodeRole, ResourceRequirements
 

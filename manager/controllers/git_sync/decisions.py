@@ -7,12 +7,12 @@ from enum import Enum, auto
 
 from flota.base.backoff import doubled
 from flota.manager.clock import timestamp
+from flota.model.image_references import ImageReference
 from flota.specs.services.hooks import has_release_task
 from flota.specs.stack_releases import is_active, yields_to_commit
 from flota.stacks.plan import DeployPlan
 from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
-from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Release, StackRun

@@ -14,10 +14,11 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from flota.base import git, programs
 from flota.base.background import cancel
 from flota.base.fairness import FairLimiter
-from flota.base.memory_budgets import PROGRAMS
+from flota.base.processes import programs
+from flota.base.processes.memory_budgets import PROGRAMS
+from flota.integrations import git
 from flota.manager.access.permissions import is_admin
 from flota.manager.controllers.git_sync.builders import Builders
 from flota.manager.controllers.git_sync.working_trees import WorkingTree, WorkingTrees, make_folder, remove_if_empty

@@ -13,7 +13,7 @@ from dataclasses import replace
 import structlog
 
 from flota.base.background import cancel, until_any_set
-from flota.base.git import GitError, fault_of
+from flota.integrations.git import GitError, fault_of
 from flota.manager.access.image_rights import shared_images
 from flota.manager.access.owners import caller_of
 from flota.manager.access.permissions import check_stack, is_admin
@@ -32,6 +32,7 @@ from flota.manager.operations.git_sync import declared_form, secret_data
 from flota.manager.operations.registries import is_allowed
 from flota.manager.store import StoreError, Transaction
 from flota.manager.store.versions import secret_in_effect
+from flota.model.platforms import is_mixed
 from flota.rpc.errors import (
     DeadlineExceeded,
     FlotaError,
@@ -48,7 +49,6 @@ from flota.specs.versions import (
 from flota.stacks.difference import Baseline, still_different
 from flota.stacks.orphaned_data import deployed_storage
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
-from flota.v1.platforms import is_mixed
 from flota.v1.releases_pb2 import SOURCE_FAULT_DISK_FULL, SOURCE_FAULT_REGISTRY_LOGIN, SOURCE_FAULT_UNSPECIFIED
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput, RunOptions, StackRun, StackSpec
 

@@ -16,7 +16,7 @@ import structlog
 
 from flota.base import deep_trees
 from flota.base.background import in_thread, until_any_set
-from flota.base.disk_reserve import beyond_reserve
+from flota.base.files.disk_reserve import beyond_reserve
 from flota.manager.store import Store
 
 _log = structlog.get_logger("git_sync")

@@ -1,1 +1,1 @@
-"""Notifications: `conditions` finds problems, `decide` creates notices, `delivery` sends them, `loop` runs all."""
+"""Sends the notices of manager/alerts and of deploys to their receivers."""

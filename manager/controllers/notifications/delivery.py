@@ -5,7 +5,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 
-from flota.base import programs
+from flota.base.processes import programs
 from flota.manager.controllers.notifications.outbox import HEARTBEAT_MESSAGE, Message, Rejection
 
 _SENDER = (sys.executable, "-P", "-m", "flota.manager.controllers.notifications.sender")

@@ -16,8 +16,9 @@ from enum import Enum, auto
 
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.clock import seconds, timestamp
-from flota.manager.controllers.reboots import checks, queue
-from flota.manager.controllers.reboots.checks import Facts
+from flota.manager.controllers.reboots import queue
+from flota.manager.findings.reboots import checks
+from flota.manager.findings.reboots.checks import Facts
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import ReadTables
 from flota.specs.reboots import has_booted

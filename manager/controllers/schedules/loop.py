@@ -17,12 +17,12 @@ from flota.manager.operations import Operation, Operations, runs
 from flota.manager.orchestrator.model.tasks import is_news_for_tasks
 from flota.manager.store import Event, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.model.task_states import is_terminal
 from flota.rpc.errors import FlotaError
 from flota.specs.schedules import is_enabled_by_labels, is_swarm_cronjob
 from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_terminal
 from flota.v1.users_pb2 import Owner
 
 _log = structlog.get_logger("schedules")

@@ -13,12 +13,12 @@ from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.supervision.restart import why_ended
 from flota.manager.orchestrator.supervision.slots import by_slot
 from flota.manager.store import ReadTables, tasks_of
+from flota.model.task_states import ORCHESTRATED, is_presumed_lost, is_terminal
 from flota.specs.rollout.lifecycle import ended_by_itself
 from flota.specs.services.service_tasks import reason
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 # Seconds for which a run waits for an unreplaced task on an unreachable node, because the task may still be working.

@@ -8,12 +8,12 @@ from flota.manager.access.permissions import stack_of
 from flota.manager.access.traffic_rights import TASK_NAMES, dns_names
 from flota.manager.operations.name_claims import added_names, needs_admin
 from flota.manager.store import Store
+from flota.model.networks.network_options import CEDED_CLAIM
 from flota.rpc.auth.callers import Caller
 from flota.specs.findings import Finding
 from flota.specs.ownership import ADDED_NAMES
 from flota.stacks.model import Stack
 from flota.stacks.translation.names import WITHHELD_NAMES
-from flota.v1.network_options import CEDED_CLAIM
 from flota.v1.objects_pb2 import Network, Service
 from flota.v1.stack_pb2 import StackSpec
 

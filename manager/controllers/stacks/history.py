@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from flota.manager.access.permissions import check_stack, is_admin, needs_role
 from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
+from flota.model.stack_records import RECORD
 from flota.stacks.records import KEPT, SUPERSEDED, as_config, from_config, next_revision, short_outcome, summary_of
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import Stack, StackRun, StoredRevision
-from flota.v1.stack_records import RECORD
 
 
 def revisions(tables: Store | Transaction, name: str) -> list[StoredRevision]:

@@ -11,12 +11,12 @@ from contextlib import contextmanager
 
 from flota.manager.clock import Clock, seconds
 from flota.manager.store import Store, Transaction
+from flota.model.stack_records import RECORD
 from flota.specs.stack_releases import Event, next_state
 from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackRun
-from flota.v1.stack_records import RECORD
 
 _RUN = "flota.stack.run"
 # Seconds for which a run still counts as followed after its client disconnects, to allow reconnecting to a new leader.

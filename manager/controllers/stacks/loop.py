@@ -9,11 +9,11 @@ from flota.manager.controllers.stacks.runner import Runner
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.operations import Operations
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, Transaction
+from flota.model.ids import new_id
+from flota.model.stack_records import RECORD
 from flota.stacks.records import OUTCOME, REVISION, from_config
-from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackBatch, StackRun
-from flota.v1.stack_records import RECORD
 
 # Seconds for which a finished run or an orphaned batch is kept. Adoption of a revision without an outcome is delayed
 # equally long, because a client can add the outcome only while the revision is a config.

@@ -3,9 +3,10 @@
 import copy
 from collections.abc import Iterable
 
+from flota.manager.operations.gate_status import is_new_version
 from flota.manager.operations.rollback_targets import asks_for_tasks, is_proven
-from flota.manager.orchestrator.model.gate_status import is_new_version
 from flota.manager.store import ReadTables, tasks_of
+from flota.model.task_states import REPLICAS, is_replica, is_wanted
 from flota.specs.rollout import updates
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.stack_releases import is_active
@@ -15,7 +16,6 @@ from flota.stacks.records import without_credentials
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import REPLICAS, is_replica, is_wanted
 from flota.v1.types_pb2 import TaskState
 
 # A release keeps the specs of removed services only while it stays within this size in bytes. One Raft entry contains

@@ -21,6 +21,8 @@ from flota.manager.operations.lost_images import check_images_exist
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
+from flota.model.stack_records import is_record
+from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
@@ -43,8 +45,6 @@ from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import DeployInput, StackChange
-from flota.v1.stack_records import is_record
-from flota.v1.task_states import is_replica, is_wanted
 
 M = TypeVar("M", Service, Network, Secret, Config)
 _RESOLVE_IMAGE = ("always", "changed", "never")

@@ -10,9 +10,9 @@ from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import history, lock, members, rollback
 from flota.manager.controllers.stacks.verdict import Failure, Observation
-from flota.manager.operations import Operation, services
-from flota.manager.orchestrator.model import update_status
+from flota.manager.operations import Operation, services, update_status
 from flota.manager.store import ReadTables, Store, Transaction, tasks_of
+from flota.model.task_states import ORCHESTRATED
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.fixes import as_lines
 from flota.specs.rollout.updates import update_mark
@@ -39,7 +39,6 @@ from flota.v1.stack_pb2 import (
     StackEvent,
     StackRun,
 )
-from flota.v1.task_states import ORCHESTRATED
 
 
 def newest_run(tables: Store | Transaction, name: str) -> StackRun | None:

@@ -3,10 +3,10 @@
 from flota.manager.controllers.stacks import members, rotations
 from flota.manager.controllers.stacks.first_host_access import drop_later_changes
 from flota.manager.controllers.stacks.running_jobs import interrupted_by, runs_once
-from flota.manager.operations import Operation, services
+from flota.manager.operations import Operation, gate_status, services
 from flota.manager.operations.signatures import Unproven
-from flota.manager.orchestrator.model import gate_status
 from flota.manager.store import Transaction, tasks_of
+from flota.model.task_states import REPLICAS
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout import updates
 from flota.specs.rollout.port_setting import keep_choice, keep_choice_after_failure
@@ -17,7 +17,6 @@ from flota.stacks.plan import RUNS_AGAIN
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Release, StackRun
-from flota.v1.task_states import REPLICAS
 from flota.v1.types_pb2 import Version
 
 _WROTE_DATA = "its new version has written to a volume"

@@ -6,9 +6,10 @@ from typing import NamedTuple
 
 from flota.manager.controllers.stacks.members import is_reverted
 from flota.manager.controllers.stacks.running_jobs import is_under_way
-from flota.manager.orchestrator.model import gate_status
+from flota.manager.operations import gate_status
 from flota.manager.orchestrator.rollout.dependencies import stopped_dependency
 from flota.manager.store import ReadTables
+from flota.model.task_states import is_release, is_replica
 from flota.specs.incremental import Steps
 from flota.specs.rollout import updates
 from flota.specs.services.convergence import Convergence, Goal
@@ -18,7 +19,6 @@ from flota.specs.stack_releases import Event
 from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import is_release, is_replica
 from flota.v1.types_pb2 import RolloutCause
 
 # Seconds without progress, beyond an update's own delays, after which a newer commit may supersede a release.

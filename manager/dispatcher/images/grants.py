@@ -18,6 +18,7 @@ from flota.base.background import TaskGroup
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.operations.image_pins import Registry, resolve
 from flota.manager.store import Store, StoreError, Transaction
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError, PermissionDenied
 from flota.specs.constraints import placement_selects
 from flota.specs.image_ownership import image_key, pull_receipt
@@ -25,7 +26,6 @@ from flota.specs.rules.images import same_registry
 from flota.specs.services.hooks import steps_of
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.services.task_images import for_node, images_of
-from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import GetImageHoldersResponse
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import Mount, TaskState

@@ -11,9 +11,9 @@ from itertools import chain, islice
 from random import Random
 
 from flota.manager.dispatcher.images.layer_claims import LayerClaims
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
+from flota.model.platforms import normal_architecture
 from flota.v1.images_pb2 import GetImageHoldersResponse, HeldImage, HeldImages
-from flota.v1.platforms import normal_architecture
 
 # The maximum number of holders in one response.
 MAX_HOLDERS = 5

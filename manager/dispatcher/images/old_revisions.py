@@ -8,13 +8,13 @@ import copy
 from collections.abc import Collection, Iterable, Iterator
 
 from flota.manager.store import Store, Transaction
+from flota.model.task_states import is_wanted
 from flota.rpc.errors import NotFound
 from flota.specs.services.task_images import images_of
 from flota.stacks.records import CONVERGED, is_failure
 from flota.v1.objects_pb2 import Node, Service, ServiceHistory
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import StoredRevision
-from flota.v1.task_states import is_wanted
 
 
 def recent_revisions(store: Store) -> Iterator[StoredRevision]:

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 
 import structlog
 
-from flota.base import programs
+from flota.base.processes import programs
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import Unavailable
-from flota.v1.image_references import ImageReference
 
 _log = structlog.get_logger("dispatcher")
 # A helper times out after _LIMIT seconds. Its result is cached for _FRESH seconds, because many nodes pull at once.

@@ -25,12 +25,12 @@ from flota.manager.dispatcher.images.only_copies import OnlyCopies
 from flota.manager.dispatcher.images.service_copies import MissingCopy, missing_copies, only_holder, standbys
 from flota.manager.operations.image_pins import Registry
 from flota.manager.store import Store
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.image_ownership import image_key
 from flota.specs.rules.images import same_registry
 from flota.specs.services.task_images import images_of
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import KeepImageRequest
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeRole, NodeState

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
+from flota.manager.homes.placement.homes import mounting
 from flota.manager.store import ReadTables
-from flota.manager.volumes.placement.homes import mounting
+from flota.model.image_references import ImageReference
 from flota.specs.constraints import placement_selects
 from flota.specs.services.task_images import images_of
-from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import TaskState
 

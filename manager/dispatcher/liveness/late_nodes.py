@@ -18,9 +18,9 @@ from flota.manager.availability import is_restarting
 from flota.manager.changes import Group, commit
 from flota.manager.dispatcher.liveness.presence import Presence
 from flota.manager.store import Store
+from flota.model.task_states import is_terminal
 from flota.v1.checks_pb2 import ProbeTasksRequest
 from flota.v1.objects_pb2 import Node
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
 Probe = Callable[[Node, Callable[[], Mapping[str, ProbeTasksRequest]]], Awaitable[bool]]

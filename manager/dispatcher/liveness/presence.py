@@ -41,8 +41,8 @@ from flota.base.deadlines import (
 from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.dispatcher.liveness.suspicion import AT_ONCE, Suspicion, is_most
 from flota.manager.dispatcher.session import Session
+from flota.model.ids import new_id
 from flota.rpc.errors import FailedPrecondition, ResourceExhausted
-from flota.v1.ids import new_id
 from flota.v1.types_pb2 import NodeState
 
 State: TypeAlias = "NodeState.ValueType"

@@ -1,8 +1,8 @@
 """Each manager watches the connections of its workers, and reports unreachable ones to the leader.
 
 In a big cluster heartbeats are rare, as the leader has to process each. The kernel's idle time of a connection
-(base/idle_times.py) reveals a machine that lost power long before its heartbeats time out. The leader decides the
-node's state (dispatcher/liveness/presence.py).
+(base/traffic/idle_times.py) reveals a machine that lost power long before its heartbeats time out. The leader decides
+the node's state (dispatcher/liveness/presence.py).
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import grpc.aio
 import structlog
 
-from flota.base.idle_times import IdleTimes
+from flota.base.traffic.idle_times import IdleTimes
 from flota.rpc.errors import FlotaError, error_from
 from flota.v1.dispatcher_pb2 import TellSilentNodesRequest
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub

@@ -12,7 +12,7 @@ from flota.base.deadlines import TOLERATED_PAUSE
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.networks.connection_draining import ConnectionDraining
-from flota.manager.orchestrator.model.decision_log import note
+from flota.manager.operations.decision_log import note
 from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
 from flota.manager.store import Store
 from flota.specs.node_names import node_name

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network
 
 from flota.manager.store import Event, ReadTables
+from flota.model.networks.address_ranges import parsed, ranges_of
 from flota.specs.networks.local_subnets import Source, Span
 from flota.specs.networks.subnets import subnets_of
-from flota.v1.address_ranges import parsed, ranges_of
 from flota.v1.dispatcher_pb2 import LocalSubnets
 from flota.v1.objects_pb2 import Cluster, Network, Node
 from flota.v1.store_pb2 import StoreAction

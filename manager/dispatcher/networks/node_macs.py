@@ -7,9 +7,9 @@ bytes of a hash. The result depends only on the store, so it is the same under e
 
 import hashlib
 
+from flota.model.networks.mac_addresses import four_bytes
+from flota.model.networks.node_addresses import node_address
 from flota.specs.sort_keys import creation_order
-from flota.v1.mac_addresses import four_bytes
-from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node
 
 

@@ -1,13 +1,15 @@
 """Tracks which nodes run the reverse proxy, and the routes, certificates, user lists and pages they need. Pure.
 
 While any service has a route, each capable node that satisfies the cluster's constraints holds all secrets and configs
-for the reverse proxy (flota/v1/reverse_proxy.py). Other nodes receive no routes. Routes are sent with their resolutions
-(flota.specs.routing), which are updated when the middlewares and services that they name change.
+for the reverse proxy (flota/model/routes/reverse_proxy.py). Other nodes receive no routes. Routes are sent with their
+resolutions (flota.specs.routing), which are updated when the middlewares and services that they name change.
 """
 
 import copy
 from collections.abc import Callable, Collection, Iterable
 
+from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE, SHOWN
+from flota.model.routes.route_order import backend_port
 from flota.specs.constraints import node_fits
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import asks_a_service, resolve
@@ -18,8 +20,6 @@ from flota.specs.versions import (
 )
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
-from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE, SHOWN
-from flota.v1.route_order import backend_port
 from flota.v1.routes_pb2 import HttpRoute
 
 Key = tuple[str, ...]

@@ -8,8 +8,15 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 
 from flota.manager.dispatcher.networks.reverse_proxies import Key
+from flota.model.networks.node_reach import (
+    data_path_of,
+    has_tunnels,
+    is_hidden,
+    is_inside,
+    open_address_of,
+    tunnel_address_of,
+)
 from flota.v1.dispatcher_pb2 import AssignmentChange, WanNode
-from flota.v1.node_reach import data_path_of, has_tunnels, is_hidden, is_inside, open_address_of, tunnel_address_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
 

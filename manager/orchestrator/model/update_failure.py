@@ -1,11 +1,11 @@
 """Fails an update: rolls it back if that is wanted and the swarm allows it, and else pauses it. Pure."""
 
-from flota.manager.orchestrator.model import update_status
+from flota.manager.operations import update_status
+from flota.manager.operations.update_status import Cause
 from flota.manager.orchestrator.model.decisions import World
-from flota.manager.orchestrator.model.update_status import Cause
 from flota.manager.store import tasks_of
+from flota.model.task_states import REPLICAS
 from flota.v1.objects_pb2 import Service
-from flota.v1.task_states import REPLICAS
 
 
 def fail_update(

@@ -1,20 +1,20 @@
 """Clears a slot for its maintenance task (`flota run --volumes SERVICE.SLOT`). Pure.
 
 The slot's tasks are stopped, and one replacement is created at once. The scheduler gives it no node until the
-maintenance task has ended (volumes/placement/maintenance.py), so nothing has to be resumed afterwards.
+maintenance task has ended (homes/placement/maintenance.py), so nothing has to be resumed afterwards.
 """
 
 import math
 
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
-from flota.manager.orchestrator.model.decision_log import RESTART, short
+from flota.manager.homes.placement import maintenance
+from flota.manager.operations.decision_log import RESTART, short
 from flota.manager.orchestrator.model.decisions import Slot, World
 from flota.manager.orchestrator.model.task_version import awaits_gate
 from flota.manager.orchestrator.model.tasks import is_gone, with_desired_state
 from flota.manager.orchestrator.supervision.restart import link_replacement, waits
 from flota.manager.orchestrator.supervision.slots import by_slot, new_replacement_task
-from flota.manager.volumes.placement import maintenance
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run
 from flota.specs.rollout.slots import is_global, name_of
 from flota.specs.services.service_tasks import is_idle

@@ -13,10 +13,10 @@ from flota.manager.orchestrator.modes import jobs
 from flota.manager.orchestrator.supervision.restart import may_start_at
 from flota.manager.orchestrator.supervision.slots import drop
 from flota.manager.store import tasks_of
+from flota.model.task_states import ORCHESTRATED, is_one_off
 from flota.specs.schedules import RETRIES, label_replicas, run_name
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
-from flota.v1.task_states import ORCHESTRATED, is_one_off
 from flota.v1.types_pb2 import TaskState
 
 # The environment variable with the run's name. Retries get the same value, so a program can detect work already done.

@@ -16,11 +16,11 @@ from collections.abc import Collection, Iterable
 from flota.manager.availability import awaits_reboot
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.model.decision_log import MOVE, short
+from flota.manager.operations.decision_log import MOVE, short
+from flota.manager.operations.update_status import has_failed, is_paused
 from flota.manager.orchestrator.model.decisions import Decision, Key, Slot, World
 from flota.manager.orchestrator.model.task_version import awaits_gate
 from flota.manager.orchestrator.model.tasks import with_desired_state
-from flota.manager.orchestrator.model.update_status import has_failed, is_paused
 from flota.manager.orchestrator.supervision import replacement
 from flota.manager.orchestrator.supervision.disruption import Budget
 from flota.manager.orchestrator.supervision.first_move import unproven_moves
@@ -28,12 +28,12 @@ from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.supervision.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.supervision.restart import schedule, waits, why_ended
 from flota.manager.orchestrator.supervision.slots import drop, has_ended, new_replacement_task
+from flota.model.task_states import is_terminal, is_wanted
 from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, was_assigned
 from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.rollout.updates import monitor_of
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import TaskState
 
 _READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN

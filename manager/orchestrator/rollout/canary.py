@@ -13,8 +13,8 @@ from itertools import chain, count, islice
 from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
 from flota.manager.confirmations import is_asked
-from flota.manager.orchestrator.model import gate_status, update_status
-from flota.manager.orchestrator.model.decision_log import UPDATE
+from flota.manager.operations import gate_status, update_status
+from flota.manager.operations.decision_log import UPDATE
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import is_node_ready, with_traffic
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
@@ -22,6 +22,7 @@ from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.supervision.slots import drop, has_ended, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration, why_failed
 from flota.manager.orchestrator.update.verdicts import is_overdue, usual_run
+from flota.model.task_states import CANARY_SLOTS, is_canary, is_replica, is_terminal, is_wanted
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
 from flota.specs.rollout.lifecycle import (
@@ -39,7 +40,6 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
-from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_terminal, is_wanted
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
 # Seconds between checks while it is unknown whether a canary's node is READY or DOWN.

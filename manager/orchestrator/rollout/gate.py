@@ -4,17 +4,17 @@ import copy
 
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
-from flota.manager.orchestrator.model import gate_status, update_status
+from flota.manager.operations import gate_status, update_status
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.rollout import canary, release_command
 from flota.manager.orchestrator.update.stalls import stall_for_others
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import tasks_of
+from flota.model.task_states import REPLICAS, is_wanted
 from flota.specs.rollout.updates import is_open
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import REPLICAS, is_wanted
 
 
 def decide(service: Service, world: World, decision: Decision) -> None:

@@ -1,9 +1,9 @@
 """Fails an update at its gate, before any task was replaced. Pure."""
 
-from flota.manager.orchestrator.model import update_status
+from flota.manager.operations import update_status
+from flota.manager.operations.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.model.update_failure import fail_update
-from flota.manager.orchestrator.model.update_status import TASK_FAILED, Cause
 from flota.v1.objects_pb2 import Service
 
 

@@ -7,23 +7,23 @@ once-per-service `pre_start` steps.
 
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.model import gate_status, update_status
-from flota.manager.orchestrator.model.decision_log import UPDATE
+from flota.manager.operations import gate_status, update_status
+from flota.manager.operations.decision_log import UPDATE
+from flota.manager.operations.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import is_node_ready, is_over_for_good, make_command
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
-from flota.manager.orchestrator.model.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.supervision.restart import why_ended
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.verdicts import is_overdue
+from flota.model.task_states import RELEASE_SLOT, is_terminal
 from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import RELEASE_SLOT, is_terminal
 from flota.v1.types_pb2 import TaskState, UpdateConfig
 
 TIMEOUT = 300.0

@@ -23,6 +23,7 @@ from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away,
 from flota.manager.orchestrator.supervision.slots import by_slot
 from flota.manager.quorums import peer_services
 from flota.manager.store import ReadTables
+from flota.model.task_states import is_wanted
 from flota.specs.constraints import placement_selects
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.limits import MAX_TASKS
@@ -35,7 +36,6 @@ from flota.specs.rollout.updates import has_failed, is_rolling_back, is_under_wa
 from flota.specs.services.quorums import has_members
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import HealthConfig
 
 # Seconds for which a drain lets a job's task run on.

@@ -9,11 +9,11 @@ import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from flota.model.task_states import is_wanted
 from flota.specs.rollout.lifecycle import is_unschedulable
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.updates import monitor_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_wanted
 
 # After one move succeeds, other moves may start without waiting for this many seconds plus the monitor time.
 _SUCCESS_VALID_SECONDS = 60.0

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.model.tasks import is_gone
+from flota.model.task_states import is_wanted, short_name
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import (
@@ -31,7 +32,6 @@ from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, del
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_wanted, short_name
 from flota.v1.types_pb2 import RestartPolicy, TaskState
 
 # Seconds that a replacement waits for the old task to stop, in addition to the grace period. This is SwarmKit's

@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from flota.manager.availability import is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.model.decision_log import ORCHESTRATOR, RESTART, short
+from flota.manager.operations.decision_log import ORCHESTRATOR, RESTART, short
+from flota.manager.operations.update_status import has_failed
 from flota.manager.orchestrator.model.decisions import Decision, Key, MayStop, Slot, World
 from flota.manager.orchestrator.model.task_version import awaits_gate, version_for
 from flota.manager.orchestrator.model.tasks import (
@@ -21,7 +22,6 @@ from flota.manager.orchestrator.model.tasks import (
     with_desired_state,
     with_traffic,
 )
-from flota.manager.orchestrator.model.update_status import has_failed
 from flota.manager.orchestrator.readiness import task_ports
 from flota.manager.orchestrator.supervision.first_move import has_failed_move
 from flota.manager.orchestrator.supervision.lost_nodes import replacing
@@ -37,6 +37,7 @@ from flota.manager.orchestrator.supervision.restart import (
     waits,
     why_ended,
 )
+from flota.model.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
@@ -58,7 +59,6 @@ from flota.specs.services.service_tasks import (
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.writers import written_mounts
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 

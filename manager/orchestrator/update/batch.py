@@ -12,8 +12,8 @@ from functools import cached_property
 
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.model import update_status
-from flota.manager.orchestrator.model.decision_log import UPDATE, short
+from flota.manager.operations import update_status
+from flota.manager.operations.decision_log import UPDATE, short
 from flota.manager.orchestrator.model.decisions import Key, Slot
 from flota.manager.orchestrator.model.tasks import is_gone
 from flota.manager.orchestrator.moves.relocation import pair_of

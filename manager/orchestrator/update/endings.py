@@ -5,10 +5,10 @@ rollback is always paused (model/update_plan.py).
 """
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator.model import update_status
+from flota.manager.operations import update_status
+from flota.manager.operations.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.model.decisions import Slot
 from flota.manager.orchestrator.model.update_failure import fail_update
-from flota.manager.orchestrator.model.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.update.failure_messages import in_words
 from flota.manager.orchestrator.update.progress import Progress
 from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, proof_of

@@ -14,12 +14,12 @@ from flota.manager.orchestrator.supervision import replacement
 from flota.manager.orchestrator.update import quorum
 from flota.manager.orchestrator.update.prefetch import Prefetch
 from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, is_skippable, judge, usual_run
+from flota.model.task_states import is_wanted
 from flota.specs.rollout.lifecycle import is_started_and_healthy, is_unschedulable
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.service_tasks import ended_as_expected
 from flota.specs.syntax.wait_for_ports import declared_ports
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import TaskState, UpdateConfig
 
 

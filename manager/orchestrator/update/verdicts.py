@@ -16,13 +16,15 @@ from functools import cache
 
 from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
+from flota.manager.homes.placement import maintenance
+from flota.manager.homes.placement.homes import homes_of
 from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
-from flota.manager.volumes.placement import maintenance
-from flota.manager.volumes.placement.homes import homes_of
+from flota.model.task_states import is_presumed_lost, is_replica, is_terminal, is_wanted
+from flota.model.volumes.volume_moves import is_moving
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.rollout.lifecycle import (
     Phase,
@@ -44,9 +46,7 @@ from flota.specs.rollout.updates import is_open, is_rolling_back
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
-from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.v1.types_pb2 import TaskState
-from flota.v1.volume_moves import is_moving
 
 # Seconds after an election during which no deadline expires, so that nodes can report what happened without a leader.
 NEW_LEADER_GRACE = 15.0

@@ -20,12 +20,12 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
+from flota.model.routes.reverse_proxy import retry_advice
 from flota.rpc.auth.site_certificates import Summary, warning_time, wildcard_of
 from flota.specs.dashboard import as_service, host_of
 from flota.specs.fixes import offer
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.reverse_proxy import retry_advice
 
 _USER_WARNING = 14 * 86400
 _REPLACE = "flota secret create --label flota.front-door=certificate NAME FILE"

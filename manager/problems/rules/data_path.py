@@ -4,10 +4,10 @@ from flota.base import conditions
 from flota.manager.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, whole_swarm
 from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
+from flota.model.task_states import is_terminal
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, NodeCondition, Service
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
 # Seconds within which a node notices that a path works again (overlay/probing/data_path/loss.py).

@@ -1,10 +1,10 @@
 """The problem of a volume whose disk has failed a write."""
 
 from flota.manager.clock import seconds
+from flota.manager.homes.states import failed_writes, lineages
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, utc, whole_swarm
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.commands import acceptance
-from flota.manager.volumes.states import failed_writes, lineages
 from flota.specs.node_names import node_name
 from flota.specs.volumes.kept_names import original_of
 from flota.v1.objects_pb2 import Node

@@ -17,6 +17,12 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.store import Store, tasks_of
+from flota.model.networks.address_ranges import Range, parsed
+from flota.model.networks.network_options import HOST, is_in_lan
+from flota.model.networks.node_ports import TCP
+from flota.model.networks.port_ranges import PortRange, port_ranges, ports_at
+from flota.model.routes.reverse_proxy import PORTS
+from flota.model.task_states import REPLICAS
 from flota.specs.enum_names import word
 from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
 from flota.specs.networks.port_conflicts import (
@@ -31,14 +37,8 @@ from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.problems import FIREWALL_BYPASSED_CODE, SUBNET_CONFLICT_CODE
 from flota.specs.rollout.lifecycle import is_started_and_healthy
-from flota.v1.address_ranges import Range, parsed
-from flota.v1.network_options import HOST, is_in_lan
-from flota.v1.node_ports import TCP
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.port_ranges import PortRange, port_ranges, ports_at
 from flota.v1.problems_pb2 import Problem
-from flota.v1.reverse_proxy import PORTS
-from flota.v1.task_states import REPLICAS
 from flota.v1.types_pb2 import NodeState, PortConfig
 
 CONFLICT = Code(

@@ -6,6 +6,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.rollout.dependencies import unmet_dependencies
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, each_service
 from flota.manager.store import ReadTables, tasks_of
+from flota.model.task_states import ORCHESTRATED, is_terminal
 from flota.specs.fixes import Fix, joined, offer
 from flota.specs.rollout.lifecycle import is_unschedulable
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
@@ -14,7 +15,6 @@ from flota.specs.stack_releases import ways_out_of_failed_job
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.stack_pb2 import Release, Stack
-from flota.v1.task_states import ORCHESTRATED, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 # Seconds after which a run that causes later ones to be skipped counts as hanging.

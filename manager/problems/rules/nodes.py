@@ -16,14 +16,14 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
+from flota.model.features import OLDEST_RELEASE, is_too_old
+from flota.model.networks.node_addresses import node_address
+from flota.model.networks.node_reach import is_private
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_identity import displaced_data, refused_clone, shared_hostname
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_expected_back
 from flota.specs.rollout.lifecycle import is_started_and_wanted
-from flota.v1.features import OLDEST_RELEASE, is_too_old
-from flota.v1.node_addresses import node_address
-from flota.v1.node_reach import is_private
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 

@@ -3,6 +3,8 @@
 from collections import Counter
 from typing import NamedTuple
 
+from flota.manager.eligibility.affinity import broken_affinities
+from flota.manager.eligibility.eligibility import eligible_nodes
 from flota.manager.orchestrator.moves.rebalance.movable import own_volume
 from flota.manager.orchestrator.moves.rebalance.plan import Goal, Move, Request, plan
 from flota.manager.problems.model import (
@@ -17,9 +19,8 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.quorums import apparent_quorums
-from flota.manager.scheduler.affinity import broken_affinities
-from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.node_snapshot import snapshot_of
+from flota.model.task_states import is_replica, is_wanted
 from flota.specs.fixes import offer
 from flota.specs.node_names import node_name
 from flota.specs.services.quorums import declared_quorum
@@ -27,7 +28,6 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Service
-from flota.v1.task_states import is_replica, is_wanted
 
 CONCENTRATED = Code(
     "service-concentrated",

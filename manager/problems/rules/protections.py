@@ -5,9 +5,9 @@ by their code prefix, `protection-`.
 """
 
 from flota.manager.problems.model import ADVICE, SWARM, WARNING, AsyncFindings, Code, Findings, View, each, whole_swarm
+from flota.model.networks.node_reach import TUNNEL_PORT, is_hidden, is_inside
 from flota.specs.problems import PROTECTION
 from flota.specs.volumes.writers import on_loss, written_alone
-from flota.v1.node_reach import TUNNEL_PORT, is_hidden, is_inside
 
 _MAX_NAMES = 5
 

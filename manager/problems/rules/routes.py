@@ -21,6 +21,8 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.deploys import failed_update_id
+from flota.model.routes.reverse_proxy import DASHBOARD, PORTS, place_of
+from flota.model.task_states import is_replica, is_wanted
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service, host_of
 from flota.specs.fixes import offer
@@ -31,8 +33,6 @@ from flota.specs.routing.resolving import label_warnings, resolve, route_warning
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.reverse_proxy import DASHBOARD, PORTS, place_of
-from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import NodeState
 
 NO_BACKEND = Code(

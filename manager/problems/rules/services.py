@@ -6,14 +6,16 @@ from itertools import islice
 
 from flota.manager.availability import may_be_paused
 from flota.manager.clock import seconds
+from flota.manager.homes.placement import maintenance
 from flota.manager.operations.statuses import status_of
+from flota.manager.operations.update_status import is_under_way
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
-from flota.manager.orchestrator.model.update_status import is_under_way
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
-from flota.manager.volumes.placement import maintenance
+from flota.model.networks.listening_ports import SHORT_TIMEOUT, exposed_ports, has_open_target
+from flota.model.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
@@ -42,10 +44,8 @@ from flota.specs.services.service_tasks import (
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import is_global, is_only_writer, is_slot_storage, is_written_storage
-from flota.v1.listening_ports import SHORT_TIMEOUT, exposed_ports, has_open_target
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
-from flota.v1.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.v1.types_pb2 import Mount, NodeState, RestartPolicy, TaskState
 
 # Crashes up to this many seconds apart deserve an alert, even if they are too rare to fail a command.

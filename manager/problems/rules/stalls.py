@@ -5,7 +5,7 @@ import math
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
 from flota.manager.controllers.stacks import running_jobs
-from flota.manager.orchestrator.model.update_status import is_under_way
+from flota.manager.operations.update_status import is_under_way
 from flota.manager.orchestrator.rollout.results import rollout_of
 from flota.manager.problems.model import (
     ADVICE,
@@ -23,6 +23,8 @@ from flota.manager.problems.model import (
 )
 from flota.manager.problems.rules.deploys import releasing_stack
 from flota.manager.store import tasks_of
+from flota.model.task_states import ORCHESTRATED, is_release, is_terminal, is_wanted
+from flota.model.volumes.volume_moves import is_moving
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
@@ -35,9 +37,7 @@ from flota.specs.stack_releases import is_active, yields_to_commit
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import Release
-from flota.v1.task_states import ORCHESTRATED, is_release, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RolloutCause
-from flota.v1.volume_moves import is_moving
 
 STALL_TIMEOUT = 120.0
 # Seconds for which a job may keep a followed stack from its commits.

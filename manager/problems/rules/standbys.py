@@ -1,8 +1,8 @@
 """Problems of standbys: the nodes that keep a copy of a service's volume."""
 
 from flota.manager.dispatcher.images.service_copies import standbys
+from flota.manager.eligibility.eligibility import next_task, why_excluded
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, whole_swarm
-from flota.manager.scheduler.eligibility import next_task, why_excluded
 from flota.manager.volumes.copies.plan import groups, is_ready
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name

@@ -1,9 +1,12 @@
-"""The problem of a Compose project that neither Docker nor flota runs. worker/take_overs.py reports Docker's side."""
+"""The problem of a Compose project that neither Docker nor flota runs.
+
+worker/cluster/take_overs.py reports Docker's side.
+"""
 
 import shlex
 
 from flota.base import conditions
-from flota.base.take_over_journal import LAST_COPY
+from flota.integrations.take_over_journal import LAST_COPY
 from flota.manager.problems.model import CRITICAL, Code, Findings, View, each_node
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node

@@ -5,10 +5,10 @@ import shlex
 from collections.abc import Iterator
 
 from flota.manager.clock import seconds
+from flota.manager.homes.states import lineages
 from flota.manager.problems.model import CRITICAL, Code, Findings, View, each_node, utc
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.copies import plan, promotion
-from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import NodeState, Volume

@@ -2,11 +2,11 @@
 
 import shlex
 
+from flota.manager.homes.placement import bind_homes, homes
+from flota.manager.homes.placement.lost_volumes import Cause
+from flota.manager.homes.preflight import forecast
+from flota.manager.homes.states import lineages
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
-from flota.manager.volumes.placement import bind_homes, homes
-from flota.manager.volumes.placement.lost_volumes import Cause
-from flota.manager.volumes.preflight import forecast
-from flota.manager.volumes.states import lineages
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run

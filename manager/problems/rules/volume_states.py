@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from flota.manager.clock import seconds
+from flota.manager.homes.states import lineages
 from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
@@ -20,7 +21,6 @@ from flota.manager.problems.rules.failed_writes import WRITE_FAILED, is_needed_t
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.copies.kept_states import is_kept
 from flota.manager.volumes.copies.plan import is_ready
-from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.kept_names import is_diverged, original_of

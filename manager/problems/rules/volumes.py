@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+from flota.manager.homes.placement.homes import awaited_copies
+from flota.manager.homes.placement.lost_volumes import of_copies
 from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
@@ -20,8 +22,7 @@ from flota.manager.problems.model import (
 from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
-from flota.manager.volumes.placement.homes import awaited_copies
-from flota.manager.volumes.placement.lost_volumes import of_copies
+from flota.model.volumes.volume_moves import is_unfinished
 from flota.specs.fixes import offer
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
@@ -33,7 +34,6 @@ from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import lasting_volumes, may_be_local, written_alone
 from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_moves import is_unfinished
 
 COPIES_BEHIND = Code(
     "volume-copies-behind",

@@ -8,12 +8,15 @@ from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
 
-from flota.base.restic.repository import choose
+from flota.integrations.restic.repository import choose
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
 from flota.manager.access.redaction import hide_in_volumes
+from flota.manager.eligibility.eligibility import next_task
+from flota.manager.homes.placement import home_writes, homes
+from flota.manager.homes.states import lineages
+from flota.manager.homes.states.reports import wait_for_report
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import find_target, remove_target, repository_of
-from flota.manager.scheduler.eligibility import next_task
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.backups import in_place, ownership
 from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
@@ -22,9 +25,6 @@ from flota.manager.volumes.backups.passwords import store_target
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
 from flota.manager.volumes.backups.series import on_request, planned, running_task
 from flota.manager.volumes.copies.plan import is_ready, why_no_failover
-from flota.manager.volumes.placement import home_writes, homes
-from flota.manager.volumes.states import lineages
-from flota.manager.volumes.states.reports import wait_for_report
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import SpecError
@@ -78,7 +78,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
     async def CheckBackupTarget(self, request: CheckBackupTargetRequest, context: Any) -> CheckBackupTargetResponse:
         """Raises NotFound."""
         # Its HTTP client and XML parser are rarely needed.
-        from flota.base.restic.target_check import why_unusable
+        from flota.integrations.restic.target_check import why_unusable
 
         await self._store.catch_up()
         access = repository_of(self._store, find_target(self._store, request.name), "")

@@ -3,14 +3,14 @@
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 
-from flota.base.restic.access import ResticError
-from flota.base.restic.repository import choose
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.repository import choose
+from flota.manager.homes.placement import homes
+from flota.manager.homes.placement.users import services_naming
+from flota.manager.homes.states import lineages
 from flota.manager.operations.backup_targets import repository_of
 from flota.manager.store import ReadTables
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
-from flota.manager.volumes.placement import homes
-from flota.manager.volumes.placement.users import services_naming
-from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.volumes.backup_states import rival
 from flota.specs.volumes.lineage import created_at_of

@@ -10,9 +10,9 @@ import copy
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 
-from flota.base.restic.access import ResticError
-from flota.base.restic.repository import Repository
-from flota.base.restic.streams import save_stream
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.streams import save_stream
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store

@@ -14,6 +14,9 @@ from random import Random
 
 from google.protobuf.empty_pb2 import Empty
 
+from flota.manager.homes.placement import home_writes, homes
+from flota.manager.homes.states import lineages
+from flota.manager.homes.states.reports import wait_for_report
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store, Transaction, WatchClosed
 from flota.manager.volumes.backups import ownership
@@ -22,18 +25,15 @@ from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.handover.groups import Group, groups_on
 from flota.manager.volumes.handover.readers import is_global_reader, replace_readers
 from flota.manager.volumes.handover.writers import replace_tasks
-from flota.manager.volumes.placement import home_writes, homes
-from flota.manager.volumes.states import lineages
-from flota.manager.volumes.states.reports import wait_for_report
+from flota.model.ids import new_id
+from flota.model.task_states import is_terminal
+from flota.model.volumes.volume_moves import is_unfinished
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.specs.node_names import node_name
 from flota.specs.recovery import is_isolated
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
-from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeRestore
-from flota.v1.task_states import is_terminal
-from flota.v1.volume_moves import is_unfinished
 
 # Seconds between checks whether the tasks have stopped.
 _POLL_INTERVAL = 0.2

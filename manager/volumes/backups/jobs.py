@@ -16,9 +16,11 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from flota.base.restic.access import ResticError
-from flota.base.restic.repository import Repository
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.repository import Repository
 from flota.manager.clock import Clock, timestamp
+from flota.manager.homes.placement.users import services_naming
+from flota.manager.homes.states import lineages
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
@@ -26,8 +28,6 @@ from flota.manager.volumes.backups import statuses, swarm_history, verification
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
 from flota.manager.volumes.backups.state_digest import StateDigest
-from flota.manager.volumes.placement.users import services_naming
-from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.volumes.history import head
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupUsers, SaveVolumeRequest

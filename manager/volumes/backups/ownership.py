@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping
 
 from flota.manager.access.permissions import is_shared_with, known_stacks, stack_by_prefix, stack_of
+from flota.manager.homes.states.lineages import reported
 from flota.manager.store import ReadTables
 from flota.manager.volumes.backups.series import is_share
-from flota.manager.volumes.states.lineages import reported
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import STACK
 from flota.specs.volumes.lineage import created_at_of

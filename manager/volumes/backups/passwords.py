@@ -14,8 +14,8 @@ import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from flota.base.restic.access import ResticError, parse_url
-from flota.base.restic.keys import change_keys
+from flota.integrations.restic.access import ResticError, parse_url
+from flota.integrations.restic.keys import change_keys
 from flota.manager.operations import Operation
 from flota.manager.operations.backup_targets import find_target, repository_of, retired_passwords, set_target
 from flota.manager.operations.operation import check_version

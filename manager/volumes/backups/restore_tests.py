@@ -9,10 +9,11 @@ from contextlib import AsyncExitStack, ExitStack, aclosing
 from dataclasses import replace
 from functools import partial
 
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.filters import first_refusal
+from flota.manager.homes.placement.homes import mounting
 from flota.manager.nodecalls.calls import only
 from flota.manager.operations.backup_targets import find_target, repository_of
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.backups import ownership, statuses, verification
@@ -20,7 +21,6 @@ from flota.manager.volumes.backups.finder import Finder, services_of
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.series import Series, planned
 from flota.manager.volumes.copies import plan
-from flota.manager.volumes.placement.homes import mounting
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.node_names import node_name

@@ -10,14 +10,14 @@ from functools import partial
 
 from flota.base.background import cancel
 from flota.manager.clock import Clock
+from flota.manager.eligibility.eligibility import why_excluded
+from flota.manager.homes.placement import homes
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
-from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import Event, ReadTables, Store, Transaction
 from flota.manager.volumes.backups.jobs import NODE_SERVICE
 from flota.manager.volumes.copies.plan import is_ready
-from flota.manager.volumes.placement import homes
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.node_names import node_name
 from flota.specs.ownership import queue_owner

@@ -4,9 +4,10 @@ import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from flota.manager.homes.placement.homes import last_run, mounting, own_home
+from flota.manager.homes.states.lineages import reported
 from flota.manager.store import ReadTables, tasks_of
-from flota.manager.volumes.placement.homes import last_run, mounting, own_home
-from flota.manager.volumes.states.lineages import reported
+from flota.model.task_states import REPLICAS, is_maintenance, is_replica
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.ownership import queue_owner
 from flota.specs.services.replicas import replicas_of
@@ -15,7 +16,6 @@ from flota.specs.volumes.backup_rules import are_one_set, mount_of
 from flota.specs.volumes.writers import is_only_writer
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan
-from flota.v1.task_states import REPLICAS, is_maintenance, is_replica
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
 _SHARES = ("nfs", "nfs4", "cifs", "smb3")

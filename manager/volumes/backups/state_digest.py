@@ -11,11 +11,11 @@ from google.protobuf.message import Message
 
 from flota.manager.store import Store
 from flota.manager.time_slicing import go_through
+from flota.model.task_states import is_terminal
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Cluster, Node, Service, VolumeHome
-from flota.v1.task_states import is_terminal
-from flota.v1.volume_labels import ANONYMOUS
 
 # The fields of an object that the digest covers. An object with an empty tuple is left out.
 _Parts = tuple[object, ...]

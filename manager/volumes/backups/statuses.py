@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from flota.base.backoff import doubled
 from flota.manager.clock import MAX_SKEW, seconds, timestamp
 from flota.manager.volumes.backups.series import Series
+from flota.model.error_reasons import Reason, reason_from_text
 from flota.specs.cron import parse_cron
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.backup_status import has_shrunk
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupTarget
-from flota.v1.error_reasons import Reason, reason_from_text
 from flota.v1.objects_pb2 import RestoreTest
 
 # A backup is overdue one schedule period after its due time. That period is clamped to these bounds, in seconds.

@@ -5,11 +5,11 @@ It also settles a failed write. The node does that.
 
 import copy
 
+from flota.manager.homes.placement import home_writes, homes
+from flota.manager.homes.placement.users import is_written_alone, services_naming
+from flota.manager.homes.states import failed_writes, lineages
+from flota.manager.homes.states.reports import wait_for_report
 from flota.manager.store import ReadTables, Store, Transaction
-from flota.manager.volumes.placement import home_writes, homes
-from flota.manager.volumes.placement.users import is_written_alone, services_naming
-from flota.manager.volumes.states import failed_writes, lineages
-from flota.manager.volumes.states.reports import wait_for_report
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import Volume

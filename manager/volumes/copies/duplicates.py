@@ -8,16 +8,16 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from flota.manager.clock import Clock, seconds
+from flota.manager.homes.states import lineages
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.manager.volumes.states import lineages
+from flota.model.volumes.volume_moves import MOVE_SERIALS, is_unfinished, recorded_serial
 from flota.rpc.errors import FlotaError
 from flota.specs.status_phrases import is_full_holder
 from flota.specs.volumes.states import compare_directories
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeMove
-from flota.v1.volume_moves import MOVE_SERIALS, is_unfinished, recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 # Seconds between checks of a node with copies. The shorter interval applies while it may have a duplicate, and is also

@@ -12,6 +12,7 @@ from random import Random
 import structlog
 
 from flota.manager.clock import Clock
+from flota.manager.homes.states import lineages
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
@@ -19,7 +20,6 @@ from flota.manager.volumes.copies import last_writes, later_states, plan, promot
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.manager.volumes.handover.groups import group_of
-from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Node, VolumeHome

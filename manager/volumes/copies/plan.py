@@ -6,16 +6,16 @@ from dataclasses import dataclass
 from itertools import islice
 
 from flota.manager.clock import seconds, timestamp
-from flota.manager.scheduler.eligibility import next_task, selection_of, why_excluded
+from flota.manager.eligibility.eligibility import next_task, selection_of, why_excluded
+from flota.manager.homes.placement.homes import mounting, own_home
+from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Transaction
-from flota.manager.volumes.placement.homes import mounting, own_home
-from flota.manager.volumes.states import lineages
+from flota.model.task_states import template_slot
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.copies import every, is_copied
 from flota.specs.volumes.states import newest_first, of_sync_cycle
 from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
-from flota.v1.task_states import template_slot
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
 # Seconds for which a down node remains a copy holder, since a new copy elsewhere transfers the whole volume.

@@ -11,20 +11,20 @@ from random import Random
 
 from flota.manager.availability import is_restarting, runs_without_daemon
 from flota.manager.clock import seconds
+from flota.manager.homes.placement.homes import mounting
+from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.handover.commit import hand_over
 from flota.manager.volumes.handover.groups import group_of
 from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.leases import rules as leases
-from flota.manager.volumes.placement.homes import mounting
-from flota.manager.volumes.states import lineages
+from flota.model.task_states import is_terminal, task_name
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import every, lease_of
 from flota.specs.volumes.states import compare, of_sync_cycle
 from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
-from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
 
 # A copy is not promoted automatically if, when its home was lost, it was older than both _PERIODS sync periods and

@@ -3,11 +3,11 @@
 import asyncio
 from collections.abc import Sequence
 
+from flota.manager.homes.placement import replaced_volumes
+from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.manager.volumes.placement import replaced_volumes
-from flota.manager.volumes.states import lineages
 from flota.specs.node_names import node_name
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import compare_directories

@@ -3,10 +3,10 @@
 import math
 from collections.abc import Sequence
 
+from flota.manager.homes.placement import home_writes, homes
 from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.manager.volumes.placement import home_writes, homes
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run

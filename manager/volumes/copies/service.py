@@ -4,10 +4,11 @@ from collections.abc import Callable
 from typing import Any
 
 from flota.manager.clock import Clock, timestamp
+from flota.manager.homes.states import lineages
 from flota.manager.store import Store, Transaction
 from flota.manager.volumes.copies import plan, promotion, restored_nodes
 from flota.manager.volumes.copies.loop import Copies
-from flota.manager.volumes.states import lineages
+from flota.model.volumes.volume_moves import is_unfinished
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.volume_copies_pb2 import (
@@ -18,7 +19,6 @@ from flota.v1.volume_copies_pb2 import (
     TransferProgress,
 )
 from flota.v1.volume_copies_pb2_grpc import VolumeCopiesServicer
-from flota.v1.volume_moves import is_unfinished
 
 
 class VolumeCopies(VolumeCopiesServicer):

@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from flota.base.deadlines import CONNECT_ROUND_TRIPS
+from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.manager.volumes.states import lineages
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name
 from flota.specs.volumes.states import Order, compare_directories

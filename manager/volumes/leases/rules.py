@@ -21,9 +21,9 @@ from flota.manager.availability import is_restarting
 from flota.manager.clock import timestamp
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.store.schema import leased_volumes
+from flota.model.task_states import is_terminal
 from flota.specs.volumes.copies import lease_of, margin
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
 
 

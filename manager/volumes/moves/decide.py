@@ -8,22 +8,22 @@ from flota.base.backoff import doubled
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
 from flota.manager.confirmations import is_asked
+from flota.manager.eligibility.eligibility import why_excluded
+from flota.manager.homes.placement import homes
 from flota.manager.orchestrator.supervision import disruption
 from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
 from flota.manager.quorums import peer_services
-from flota.manager.scheduler.eligibility import why_excluded
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.moves import readiness
 from flota.manager.volumes.moves.targets import name_of, slot_name
-from flota.manager.volumes.placement import homes
+from flota.model.task_states import is_maintenance, is_one_off, task_name
+from flota.model.volumes.volume_moves import is_unfinished
 from flota.specs.constraints import constraints_hold
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
-from flota.v1.task_states import is_maintenance, is_one_off, task_name
 from flota.v1.types_pb2 import NodeAvailability, NodeState
-from flota.v1.volume_moves import is_unfinished
 
 # Seconds for the new home to report the volumes.
 _REPORT_TIMEOUT = 60.0

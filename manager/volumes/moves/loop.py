@@ -7,6 +7,7 @@ from random import Random, SystemRandom
 from typing import Literal, NamedTuple
 
 from flota.manager.clock import Clock
+from flota.manager.homes.placement import bind_homes, homes
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.orchestrator.model.tasks import is_news_for_tasks
 from flota.manager.scheduler.node_snapshot import snapshot_of
@@ -18,13 +19,12 @@ from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
 from flota.manager.volumes.moves.nodes import TransferNodes
 from flota.manager.volumes.moves.runner import Runner
-from flota.manager.volumes.placement import bind_homes, homes
 from flota.manager.watch_loop import RETRY_DELAY
+from flota.model.error_reasons import Reason
+from flota.model.ids import new_id
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import runs_or_will_run
-from flota.v1.error_reasons import Reason
-from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, Task, VolumeHome, VolumeMove
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability

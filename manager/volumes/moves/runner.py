@@ -25,11 +25,11 @@ from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import Action, Step, decide, homes_in, is_down
 from flota.manager.volumes.moves.nodes import TransferNodes, images_of
 from flota.manager.watch_loop import RETRY_DELAY
+from flota.model.volumes.volume_moves import MOVE_SERIALS, recorded_serial
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.services.task_images import for_node
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 from flota.v1.volume_copies_pb2 import TransferProgress
-from flota.v1.volume_moves import MOVE_SERIALS, recorded_serial
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     PassProgress,

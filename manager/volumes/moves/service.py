@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import Any
 
+from flota.manager.homes.placement import home_writes
+from flota.manager.homes.placement.users import services_naming
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operations
 from flota.manager.store import Transaction
@@ -11,14 +13,12 @@ from flota.manager.volumes.moves import writes
 from flota.manager.volumes.moves.decide import cause_of
 from flota.manager.volumes.moves.loop import Moves, Refused
 from flota.manager.volumes.moves.targets import name_of
-from flota.manager.volumes.placement import home_writes
-from flota.manager.volumes.placement.users import services_naming
+from flota.model.volumes.volume_moves import is_moving, is_unfinished
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.rules.cluster import SLOWEST_MOVE
 from flota.v1 import volume_transfers_pb2_grpc
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
-from flota.v1.volume_moves import is_moving, is_unfinished
 from flota.v1.volume_transfers_pb2 import (
     CancelVolumeMoveRequest,
     ListVolumeMovesRequest,

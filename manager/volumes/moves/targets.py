@@ -4,22 +4,22 @@ from collections import Counter
 from collections.abc import Iterable
 from contextlib import ExitStack
 
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.filters import FILTERS, READY, SELECTION, first_refusal, why_refused
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.filters import FILTERS, READY, SELECTION, first_refusal, why_refused
+from flota.manager.eligibility.nodes import NodeInfo
+from flota.manager.homes.placement.homes import external_bindings
+from flota.manager.homes.states import lineages
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
-from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.readers import is_global_reader
-from flota.manager.volumes.placement.homes import external_bindings
-from flota.manager.volumes.states import lineages
+from flota.model.task_states import is_one_off
+from flota.model.volumes.volume_moves import is_moving, newest_state, recorded_serial
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.task_states import is_one_off
 from flota.v1.types_pb2 import Mount, OnLoss
-from flota.v1.volume_moves import is_moving, newest_state, recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 

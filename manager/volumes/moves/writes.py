@@ -5,7 +5,7 @@ from random import Random
 
 from flota.manager.clock import timestamp
 from flota.manager.confirmations import asked, is_asked
-from flota.manager.orchestrator.model.decision_log import MOVE, note
+from flota.manager.operations.decision_log import MOVE, note
 from flota.manager.store import Transaction
 from flota.manager.volumes.copies.plan import is_wanted_copied, set_copies
 from flota.manager.volumes.handover.commit import hand_over
@@ -15,11 +15,11 @@ from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.moves import readiness
 from flota.manager.volumes.moves.decide import Action, decide, homes_in, why_no_return
 from flota.manager.volumes.moves.targets import name_of
+from flota.model.task_states import is_terminal
+from flota.model.volumes.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.rollout.lifecycle import is_started_and_wanted, runs_or_will_run
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
-from flota.v1.task_states import is_terminal
-from flota.v1.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
 
 _MAX_ERROR, _MAX_START_FAILURE = 500, 300
 

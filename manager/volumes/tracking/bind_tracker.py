@@ -12,10 +12,10 @@ from weakref import WeakValueDictionary
 
 from flota.manager.availability import transit_time
 from flota.manager.clock import Clock
+from flota.manager.homes.placement import bind_homes, bind_placement, homes
+from flota.manager.homes.preflight.bind_sources import CheckTask, ask
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
-from flota.manager.volumes.placement import bind_homes, bind_placement, homes
-from flota.manager.volumes.preflight.bind_sources import CheckTask, ask
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.volumes.writers import placing_binds, required_sources

@@ -11,17 +11,17 @@ from collections.abc import Iterable, Iterator
 import structlog
 
 from flota.manager.clock import Clock
+from flota.manager.homes.placement import home_writes, homes
+from flota.manager.homes.placement.users import services_naming
+from flota.manager.homes.states import forgotten_copies, lineages
 from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
-from flota.manager.volumes.placement import home_writes, homes
-from flota.manager.volumes.placement.users import services_naming
-from flota.manager.volumes.states import forgotten_copies, lineages
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.model.task_states import is_terminal
 from flota.rpc.errors import FlotaError
 from flota.specs.services.replicas import max_replicas
 from flota.specs.volumes.writers import is_only_writer, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
 
 _log = structlog.get_logger("homes")

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from flota.base.rate_limit import RateLimit
+from flota.base.traffic.rate_limit import RateLimit
 
 # Bytes a second: half of an uplink of 500 kbit/s, which also carries the answers to other nodes' probes.
 MIN_RATE = 30_000

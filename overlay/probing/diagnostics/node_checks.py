@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from flota.base import blocking_programs
+from flota.base.processes import blocking_programs
 from flota.base.wall_time import wall_time
+from flota.model.networks.node_reach import WayTo, as_advertised
 from flota.overlay.addresses import task_namespace, version_of
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.tunnel_keys import PORTS
@@ -46,7 +47,6 @@ from flota.v1.checks_pb2 import (
     ProbeTasksResponse,
 )
 from flota.v1.checks_pb2_grpc import NetworkChecksServicer
-from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.objects_pb2 import Task
 
 # The maximum number of service names to look up, and of concurrent probes.

@@ -8,11 +8,11 @@ could drop every probe, it also asks their node's kernel.
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
+from flota.model.networks.network_options import HOST
+from flota.model.networks.network_policy import has_net_admin
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.errors import OverlayError
 from flota.v1.dispatcher_pb2 import NetworkPeer
-from flota.v1.network_options import HOST
-from flota.v1.network_policy import has_net_admin
 
 # A task is lost when its node has missed MISSES probes in a row since the withdrawal, which outlasts a pause of ten
 # seconds. Probes are counted instead of seconds, so that a pause of this node does not count. A late

@@ -1183,7 +1183,7 @@ class BuildQuestion(_message.Message):
     kind: Global___BuildQuestion.Kind.ValueType
     name: _builtins.str
     kept: _builtins.bytes
-    """For KIND_FILES: the fingerprints of the files that the node has kept, 16 bytes each (flota/base/fingerprints.py)."""
+    """For KIND_FILES: the fingerprints of the files that the node has kept, 16 bytes each (fingerprints.py)."""
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For KIND_FILES: paths in the context, with wildcards; "." is all of it. Symbolic links to them are followed."""

@@ -391,7 +391,7 @@ Global___NodeRecord: _TypeAlias = NodeRecord  # noqa: Y015
 @_typing.final
 class StoredVersion(_message.Message):
     """StoredVersion is appended to any message that is stored in a file, unless the file has the first format version
-    (base/format_versions.py). No other message uses these field numbers.
+    (base/files/format_versions.py). No other message uses these field numbers.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Any
 
+from flota.model.host_lines import HOST_GATEWAY
 from flota.specs.errors import BadValue
 from flota.specs.syntax.devices import format_device, parse_device
 from flota.specs.syntax.mounts import (
@@ -30,7 +31,6 @@ from flota.stacks.compose.confidential import derived
 from flota.stacks.compose.tree import Items, Map, SourceLocation, text_of
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.errors import ComposeError
-from flota.v1.host_lines import HOST_GATEWAY
 
 # --- secrets, configs, files --------------------------------------------------------------------------------------
 

@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from flota.base.restic.repository import Repository
-from flota.base.restic.streams import fetch_stream
+from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.streams import fetch_stream
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.rpc.errors import Unavailable

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from flota.base.restic import repository as module
-from flota.base.restic.access import ResticError
-from flota.base.restic.repository import Repository
+from flota.integrations.restic import repository as module
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.repository import Repository
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
 from flota.v1.specs_pb2 import BackupPlan
 from tests.cluster.waiting import wait_until

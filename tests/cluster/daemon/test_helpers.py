@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.base.memory_budgets import PROGRAMS, PROXY
+from flota.base.processes.memory_budgets import PROGRAMS, PROXY
 from tests.cluster.memory_groups import memory_group
 from tests.cluster.reverse_proxy.swarms import HAPROXY, HOST, Visitor, asked
 from tests.cluster.swarm import LabSwarm
@@ -16,7 +16,7 @@ from tests.cluster.waiting import wait_until
 # Starts a leaking helper as the worker and the manager do, under a limit that is reached quickly.
 LEAK = """
 import asyncio, sys
-from flota.base import memory_budgets, programs
+from flota.base.processes import memory_budgets, programs
 memory_budgets.enable("/flota")
 limit = memory_budgets.directory("/flota") / "programs" / sys.argv[1]
 leak = f"cat /proc/self/oom_score_adj; echo 16M >{limit}; exec dd if=/dev/zero of=/dev/null bs=64M count=1"

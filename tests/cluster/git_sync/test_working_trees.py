@@ -8,11 +8,11 @@ import subprocess
 import pytest
 
 from flota.base.background import cancel
-from flota.base.git import GitError, Remote
 from flota.checkout import fetching
 from flota.checkout.context_digests import ContextDigests
 from flota.checkout.fetching import Checkout
 from flota.client.build_context import digest_of
+from flota.integrations.git import GitError, Remote
 from flota.manager.controllers.git_sync import working_trees
 from flota.manager.controllers.git_sync.repository import Repositories
 from flota.manager.controllers.git_sync.working_trees import WorkingTrees

@@ -11,7 +11,7 @@ import pytest
 from flota.cli.doctor.finding import Finding
 from flota.cli.doctor.firewall import firewall
 from flota.cli.doctor.machine import Machine
-from flota.v1.mac_addresses import mac_of
+from flota.model.networks.mac_addresses import mac_of
 from tests.cluster.overlay.clusters import Running
 from tests.cluster.overlay.dual_stack import APP, CLIENT_IPV4, INGRESS, PUBLISHED, WEBS, DualStackNodes
 from tests.cluster.overlay.ingress import takes_part

@@ -8,8 +8,8 @@ import grpc
 import pytest
 
 from flota.lab import busybox, layout
+from flota.model.features import LEVEL
 from flota.v1.control_pb2 import GetClusterRequest
-from flota.v1.features import LEVEL
 from tests.cluster.labs import lab_up
 from tests.cluster.problems.frame import ProblemLab
 from tests.cluster.problems.rows.services import follow, serve_git

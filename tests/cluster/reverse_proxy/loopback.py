@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from flota.model.routes.reverse_proxy import MIDDLEWARES, PURPOSE
 from flota.reverse_proxy.configuration import Configuration, configuration
 from flota.reverse_proxy.haproxy import Proxy
 from flota.reverse_proxy.model import Model, State
@@ -22,7 +23,6 @@ from flota.specs.syntax.routes import parse_route
 from flota.specs.syntax.traefik import routes_of_labels
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Cluster, Config, Service
-from flota.v1.reverse_proxy import MIDDLEWARES, PURPOSE
 from tests.addresses import free_address
 from tests.certificates import certificate_for
 

@@ -20,15 +20,15 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from josepy.jwk import JWKRSA
 
+from flota.manager.certificates.certificate_info import Facts, read
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.acme import records
-from flota.manager.controllers.acme.certificate_info import Facts, read
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.operations import Operations
 from flota.manager.store import LocalProposer, Store
+from flota.model.routes.reverse_proxy import CERTIFICATE, EAB, PURPOSE
 from flota.v1.control_pb2 import RetryCertificateRequest
 from flota.v1.objects_pb2 import Cluster, Secret, Service
-from flota.v1.reverse_proxy import CERTIFICATE, EAB, PURPOSE
 from tests.certificates import certificate_for
 from tests.cluster.reverse_proxy.pebble import Pebble, pebble
 

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
+from flota.model.routes.reverse_proxy import LARGEST_PAGE
 from flota.reverse_proxy.admin import HAProxyError
 from flota.reverse_proxy.configuration import configuration
 from flota.reverse_proxy.haproxy import refusal
@@ -18,7 +19,6 @@ from flota.reverse_proxy.rejected_config import Faults
 from flota.specs.errors import SpecError
 from flota.specs.rules.routes import MAX_BODY_BYTES, MAX_ITEMS, check_route
 from flota.v1.objects_pb2 import Service
-from flota.v1.reverse_proxy import LARGEST_PAGE
 from flota.v1.routes_pb2 import HttpRoute
 from tests.certificates import certificate_for
 from tests.cluster.reverse_proxy.loopback import APR1, SHA1, SHA256, ReverseProxy, service, state_of

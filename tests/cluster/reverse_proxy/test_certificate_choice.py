@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.manager.controllers.acme.certificate_info import read
+from flota.manager.certificates.certificate_info import read
 from flota.reverse_proxy.certificates import crt_list, last_change, usable
 from tests.certificates import certificate_for
 from tests.needs import TOOLS, require

@@ -11,9 +11,10 @@ from threading import Event
 
 import pytest
 
-from flota.base import conditions, memory_budgets
+from flota.base import conditions
 from flota.base.conditions import Conditions
 from flota.base.http_requests import get_from
+from flota.base.processes import memory_budgets
 from flota.reverse_proxy import capacity, self_check
 from flota.reverse_proxy import haproxy as module
 from flota.reverse_proxy.admin import ask

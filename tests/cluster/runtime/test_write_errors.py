@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from flota.base import file_systems
+from flota.base.files import file_systems
 from flota.v1.types_pb2 import Mount
 from flota.worker.volumes.store import Volume, Volumes
 from flota.worker.volumes.transfer import system, tree

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from google.protobuf import json_format
 from google.protobuf.duration_pb2 import Duration
 
-from flota.base import memory_budgets
+from flota.base.processes import memory_budgets
 from flota.lab.busybox import write_archive
 from flota.node.process import ENVIRONMENT
 from flota.rpc.channels import local_channel

@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 
-from flota.v1.ids import new_id
+from flota.model.ids import new_id
 from flota.v1.local_pb2 import RemoveVolumeRequest
 from flota.v1.objects_pb2 import Network, Secret, Task
 from flota.v1.types_pb2 import Driver, FileTarget, HealthConfig, IpamConfig, Mount, NetworkAttachment, TaskState

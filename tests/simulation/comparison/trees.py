@@ -3,7 +3,7 @@
 import hashlib
 import json
 import os
-import shutil
+import re
 import subprocess
 import sys
 import tempfile
@@ -15,6 +15,8 @@ from tests.simulation.comparison.subjects import Outcome, Subject
 
 _SIMULATION = Path(__file__).parents[1]
 _CACHE = disks.ROOT / "build/outcomes"
+# Up to 0.10.0, the modules of flota.model were in flota.v1.
+_IN_MODEL = re.compile(r"from flota\.model\.(?:\w+\.)?(?=\w+ import)")
 _SHARED_FILES = ("comparison/player.py", "seed_runs.py")
 
 Outcomes = dict[str, Outcome | None]
@@ -70,7 +72,8 @@ def _install(release: str, files: Sequence[Path], directory: Path) -> tuple[Path
     for file in files:
         target = source / file.relative_to(disks.ROOT)
         target.parent.mkdir(exist_ok=True)
-        shutil.copy(file, target)
+        text = file.read_text()
+        target.write_text(text if (source / "flota/model").exists() else _IN_MODEL.sub("from flota.v1.", text))
     return environment / "bin/python", source
 
 

@@ -4,9 +4,9 @@ import asyncio
 import hashlib
 from contextlib import asynccontextmanager
 
-from flota.base.git import GitError
 from flota.checkout.reading import check_variables
 from flota.client.errors import ClientError
+from flota.integrations.git import GitError
 from flota.manager.access.owners import caller_of
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.image_updates import FollowedImages

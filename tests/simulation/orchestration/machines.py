@@ -17,16 +17,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from flota.manager.dispatcher.term import Term
+from flota.model.task_states import is_release
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import AssignmentChange, SessionRequest
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_release
 from flota.v1.types_pb2 import TaskState
 from flota.worker.agent.assignments import Assembly
 from flota.worker.agent.reporter import Reporter
-from flota.worker.local_failure_detection import Autonomy
+from flota.worker.cluster.local_failure_detection import Autonomy
 from flota.worker.runtime.container import ContainerState, Exit, Phase, Running
 from flota.worker.tasks.journal import Journal
 from flota.worker.tasks.tasks import Tasks

@@ -3,8 +3,8 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+from flota.manager.alerts.loop import Deliveries, Notifications
 from flota.manager.clock import timestamp
-from flota.manager.controllers.notifications.loop import Deliveries, Notifications
 from flota.manager.operations import notifiers
 from flota.manager.problems.loop import Problems
 from flota.v1.types_pb2 import NodeState

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from flota.cli.service.flags import changed_spec
 from flota.manager.controllers.load import LoadController
 from flota.manager.operations import Operations, services
+from flota.model.task_states import is_canary, is_release, is_replica
 from flota.rpc.auth.callers import Caller
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.load_pb2 import ReportLoadRequest
 from flota.v1.objects_pb2 import Service
-from flota.v1.task_states import is_canary, is_release, is_replica
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 
 RELEASE_SECONDS = 20.0

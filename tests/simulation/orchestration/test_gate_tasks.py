@@ -3,8 +3,8 @@
 import asyncio
 
 from flota.manager.dispatcher.networks.peers import Endpoint, peers_of
+from flota.model.task_states import is_ready
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_ready
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.rollouts import running

@@ -9,9 +9,9 @@ from collections import defaultdict
 
 import pytest
 
+from flota.manager.homes.placement import homes
 from flota.manager.orchestrator.model import update_plan
 from flota.manager.orchestrator.supervision.lost_nodes import replacing
-from flota.manager.volumes.placement import homes
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from flota.base.git import Remote
 from flota.checkout import builds, reading
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
+from flota.integrations.git import Remote
 from flota.manager.access.audit import Audit
 from flota.manager.access.owners import caller_of
 from flota.manager.control.git_sync import GitSync

@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from flota.manager.controllers.notifications import outbox
 from flota.manager.operations import notifiers, secrets_and_configs, services
+from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, PermissionDenied
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Node, Secret
-from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.v1.types_pb2 import NodePressure, NodeState
 from flota.v1.users_pb2 import User, UserRole
 from tests.simulation.orchestration.receiver import DOWN, READY, notified, set_state

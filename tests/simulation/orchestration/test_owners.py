@@ -6,13 +6,13 @@ import pytest
 
 from flota.manager.access.users import Users
 from flota.manager.operations import git_sync, notifiers
+from flota.model.stack_records import RECORD
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.delegations import removal_effects
 from flota.specs.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
 from flota.v1.following_pb2 import FollowSpec
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Config
-from flota.v1.stack_records import RECORD
 from flota.v1.users_pb2 import Owner, RemoveUserRequest, TransferOwnershipRequest, UpdateUserRequest, User, UserRole
 from tests.simulation.orchestration.receiver import DOWN, notified, set_state
 from tests.simulation.orchestration.scheduled import change_cluster, jobs

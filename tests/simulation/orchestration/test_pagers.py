@@ -5,8 +5,9 @@ import itertools
 
 import pytest
 
-from flota.manager.controllers.notifications import decide, outbox
-from flota.manager.controllers.notifications.conditions import Condition
+from flota.manager.alerts import decide
+from flota.manager.alerts.conditions import Condition
+from flota.manager.controllers.notifications import outbox
 from flota.manager.operations import acknowledgements, notifiers, services
 from flota.manager.raft.interface import NoQuorum
 from flota.specs.problems import is_advice

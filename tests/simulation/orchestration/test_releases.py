@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from flota.manager.operations import services
+from flota.model.task_states import is_replica
 from flota.rpc.errors import FailedPrecondition
-from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.releases import Releases

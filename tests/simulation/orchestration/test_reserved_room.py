@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from flota.manager.scheduler import filters, placement
+from flota.manager.eligibility import filters
+from flota.manager.scheduler import placement
 from flota.v1.types_pb2 import NodeAvailability, PortConfig, TaskState
 from tests.simulation.orchestration.web import spread, web
 from tests.simulation.orchestration.world import World

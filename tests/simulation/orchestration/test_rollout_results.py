@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from flota.manager.operations import update_status
 from flota.manager.orchestrator import loop
-from flota.manager.orchestrator.model import update_status
 from flota.manager.orchestrator.rollout import dependencies
 from flota.manager.orchestrator.rollout.results import evaluated
 from flota.v1.rollouts_pb2 import Rollout

@@ -8,12 +8,12 @@ import pytest
 from flota.manager.controllers.stacks import members, release
 from flota.manager.operations import git_sync, services, sleep
 from flota.manager.operations.statuses import status_of
+from flota.model.task_states import is_release
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.services.replicas import tasks_to_run
 from flota.specs.stack_releases import shown, summary
 from flota.stacks import plan
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput
-from flota.v1.task_states import is_release
 from flota.v1.types_pb2 import TaskState
 from tests.simulation.orchestration.followed import digest, followed
 from tests.simulation.orchestration.seeds import seeds

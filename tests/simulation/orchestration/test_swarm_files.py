@@ -6,13 +6,13 @@ from unittest.mock import patch
 
 import pytest
 
-from flota.manager.controllers.reboots.checks import Facts
-from flota.manager.controllers.reboots.plan import plan_drain
 from flota.manager.findings.nodes import of_drain
+from flota.manager.findings.reboots.checks import Facts
+from flota.manager.findings.reboots.plan import plan_drain
+from flota.manager.homes.preflight.bind_sources import missing
 from flota.manager.orchestrator.supervision.relocation_policy import moves_before_reboot
 from flota.manager.problems import model
 from flota.manager.problems.rules.services import repeating
-from flota.manager.volumes.preflight.bind_sources import missing
 from flota.manager.volumes.tracking.bind_tracker import BindTracker
 from flota.rpc.errors import Unavailable
 from flota.v1.objects_pb2 import Task

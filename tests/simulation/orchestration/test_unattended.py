@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from flota.base.git import GitError
 from flota.cli.output.services import replicas
 from flota.client.rollout import release_facts
+from flota.integrations.git import GitError
 from flota.manager.access.owners import caller_of
 from flota.manager.control.services import Services, update_as_requested
 from flota.manager.controllers.notifications.deploys import successful_deploys

@@ -19,11 +19,11 @@ from flota.manager.confirmations import is_asked, note_answer
 from flota.manager.leader_loops import LeaderLoop, leader_loops
 from flota.manager.store import Store, Transaction
 from flota.manager.task_status import note_start
-from flota.v1.features import LEVEL
-from flota.v1.ids import new_id
+from flota.model.features import LEVEL
+from flota.model.ids import new_id
+from flota.model.task_states import is_terminal
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task
 from flota.v1.specs_pb2 import NodeSpec, ServiceSpec
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateStatus
 from tests.simulation.orchestration.ledger import BY_LEADER, Ledger
 from tests.simulation.orchestration.rules import Rules

@@ -7,11 +7,11 @@ import math
 import shutil
 from contextlib import asynccontextmanager
 
+from flota.manager.homes.placement import homes
 from flota.manager.volumes.copies import plan, promotion
 from flota.manager.volumes.leases import rules
 from flota.manager.volumes.moves import decide, writes
 from flota.manager.volumes.moves.runner import Runner
-from flota.manager.volumes.placement import homes
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.leases import Leases
 from flota.worker.volumes.transfer import receiver

@@ -13,7 +13,8 @@ from itertools import takewhile
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from flota.base.restic import program
+from flota.integrations.restic import program
+from flota.manager.homes.placement import homes
 from flota.manager.operations import Operations
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.in_place import InPlaceRestores
@@ -21,7 +22,6 @@ from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.loop import BackupLoop
 from flota.manager.volumes.backups.search import BackupSearches
 from flota.manager.volumes.commands.node_calls import VolumeCalls
-from flota.manager.volumes.placement import homes
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.backup_syntax import parse_backup

@@ -10,12 +10,12 @@ from contextlib import asynccontextmanager
 from flota.manager.control.backups import Backups
 from flota.manager.operations import Operations, runs
 from flota.manager.recovery.calls import RecoveryCalls
+from flota.model.volumes.volume_moves import is_unfinished
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP, parse_backup
 from flota.v1.backups_pb2 import BackUpRequest, RestoreVolumeRequest, UndoRestoreRequest
 from flota.v1.control_pb2 import CreateBackupRequest
 from flota.v1.objects_pb2 import Secret
 from flota.v1.types_pb2 import RestartPolicy
-from flota.v1.volume_moves import is_unfinished
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.volumes import disasters
 from tests.simulation.volumes.record import DAY, Branch, Record, now

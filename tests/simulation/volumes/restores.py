@@ -20,11 +20,11 @@ from contextlib import asynccontextmanager
 from unittest.mock import patch
 
 from flota.manager.clock import seconds
+from flota.manager.homes.placement import replaced_volumes
+from flota.manager.homes.placement.users import services_naming, writers_of_copies
 from flota.manager.volumes.copies import pruning
 from flota.manager.volumes.copies.kept_states import KeptStates
 from flota.manager.volumes.copies.nodes import CalledNodes
-from flota.manager.volumes.placement import replaced_volumes
-from flota.manager.volumes.placement.users import services_naming, writers_of_copies
 from flota.rpc.errors import Unavailable
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.volumes_pb2 import PruneNodeVolumesRequest

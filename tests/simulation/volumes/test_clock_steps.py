@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from flota.base.restic import repository
+from flota.integrations.restic import repository
 from flota.manager.volumes.backups import statuses
 from flota.v1.backups_pb2 import BackupLocation
 from tests.simulation.orchestration.clocks import YEAR, LeadersClock

@@ -8,8 +8,8 @@ import asyncio
 
 import pytest
 
-from flota.manager.volumes.placement import homes
-from flota.manager.volumes.states import forgotten_copies, lineages
+from flota.manager.homes.placement import homes
+from flota.manager.homes.states import forgotten_copies, lineages
 from flota.worker.volumes import identities, storage_markers
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds

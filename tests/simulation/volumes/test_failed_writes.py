@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.base import file_systems
+from flota.base.files import file_systems
 from flota.manager.volumes.copies.pruning import kept_volumes
 from flota.v1.types_pb2 import Driver
 from flota.worker.volumes import space

@@ -7,9 +7,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from flota.manager.control.event_summaries import summarize
+from flota.manager.homes.placement.home_writes import first_home
+from flota.manager.homes.placement.users import writers_of_copies
 from flota.manager.metrics.store_gauges import CopyMetrics
-from flota.manager.volumes.placement.home_writes import first_home
-from flota.manager.volumes.placement.users import writers_of_copies
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.free_space import Size
 from flota.v1.types_pb2 import Driver

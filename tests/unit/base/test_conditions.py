@@ -9,7 +9,7 @@ from flota.base.conditions import CARRY_OVER, CAUSE_INTERVAL, MAX_LISTED, MAX_TE
 from flota.manager.dispatcher import sanitizing
 from flota.v1.objects_pb2 import NodeCondition, NodeDescription
 from flota.worker.agent.clock_skew import skew
-from flota.worker.saved_conditions import SavedConditions
+from flota.worker.cluster.saved_conditions import SavedConditions
 
 CODE = Code.NETWORK_NOT_APPLIED
 

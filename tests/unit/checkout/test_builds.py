@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from flota.base.fingerprints import fingerprint
+from flota.base.files.fingerprints import fingerprint
 from flota.checkout.builds import _build, _check, _check_fetched, _digest, _dockerfile, _with_commit
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput

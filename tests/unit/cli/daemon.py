@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 import structlog
 
 from flota.base.background import cancel
-from flota.base.format_versions import release
+from flota.base.files.format_versions import release
 from flota.manager.access.audit import Audit
 from flota.manager.access.sessions import Sessions
 from flota.manager.access.users import Users
@@ -31,6 +31,7 @@ from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.service import VolumeCopies
 from flota.manager.volumes.moves.loop import Moves
 from flota.manager.volumes.moves.service import VolumeMoves
+from flota.model.image_references import ImageReference
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.rpc.servers import local_server
@@ -55,7 +56,6 @@ from flota.v1 import (
     volumes_pb2_grpc,
 )
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
-from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import Image, InfoResponse
 from flota.v1.types_pb2 import NodeRole, Peer, Platform, TaskState, Volume
 from flota.v1.upgrades_pb2 import NodeRelease, Package, PackagePart, Upgrade

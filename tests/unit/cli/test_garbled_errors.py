@@ -16,12 +16,12 @@ from flota.client.session import connect, failure_of
 from flota.docker_api.endpoints.build import _next
 from flota.docker_api.migration import Step
 from flota.manager.access.permissions import needs_role, not_own
+from flota.model.error_reasons import Reason
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, NotFound, ResourceExhausted, error_from
 from flota.rpc.trailers import forwarded_trailers, trailers_of
 from flota.specs.dockerfile.parser import DockerfileError, parse
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.error_reasons import Reason
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.users_pb2 import UserRole
 from flota.worker.building.builder import _failure

@@ -9,10 +9,10 @@ import pytest
 from flota.cli.help import habits, sections
 from flota.cli.help.next_steps import with_next_step
 from flota.client.lines import error_line
+from flota.model.error_reasons import Reason
 from flota.rpc.auth.callers import Caller
 from flota.specs.volumes.missing_source import remedy
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.error_reasons import Reason
 from flota.v1.users_pb2 import UserRole
 from tests.unit.cli.commands import ALL
 from tests.unit.cli.conftest import Flota

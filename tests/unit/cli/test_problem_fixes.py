@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 from flota.base import conditions
-from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.alerts.loop import Notifications
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.operations.notifiers import create_notifier
 from flota.manager.problems.catalogue import CODES, SWARM_RULES

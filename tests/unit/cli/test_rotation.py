@@ -18,6 +18,7 @@ import pytest
 from flota.manager.dispatcher.networks.reverse_proxies import ReverseProxies
 from flota.manager.operations.git_sync import secret_data
 from flota.manager.operations.routes import catalog_of
+from flota.model.routes.reverse_proxy import CERTIFICATE, MIDDLEWARES, PAGE, PURPOSE, USERS
 from flota.rpc.auth.callers import current_caller
 from flota.specs.ownership import BACKUP_SECRET
 from flota.specs.routing.resolving import resolve
@@ -28,7 +29,6 @@ from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Node
 from flota.v1.problems_pb2 import Problem
-from flota.v1.reverse_proxy import CERTIFICATE, MIDDLEWARES, PAGE, PURPOSE, USERS
 from tests.certificates import certificate_for
 from tests.unit.cli.stacks import UNCHANGED, deploy, write
 from tests.unit.dashboard.conftest import open_site

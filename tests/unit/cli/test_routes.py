@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from flota.manager.certificates.settings import settings_of
 from flota.manager.controllers.acme import records
 from flota.manager.controllers.acme.plan import Failure
-from flota.manager.controllers.acme.settings import settings_of
+from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.specs.rollout.lifecycle import is_started_and_healthy
-from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE
 from tests.certificates import certificate_for
 from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon

@@ -5,6 +5,7 @@ import copy
 import pytest
 
 from flota.dashboard.image_updates import take_newest
+from flota.model.routes.reverse_proxy import MIDDLEWARES, PURPOSE
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.specs.dashboard import ROLES
 from flota.specs.ownership import SHARED, STACK
@@ -13,7 +14,6 @@ from flota.stacks.sharing import declared_file_sharing
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import CreateServiceRequest, UpdateServiceRequest
 from flota.v1.objects_pb2 import Config
-from flota.v1.reverse_proxy import MIDDLEWARES, PURPOSE
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import GetStackRequest, StackRevision, StoredRevision
 from flota.v1.users_pb2 import InviteUserRequest

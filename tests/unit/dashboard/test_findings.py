@@ -21,6 +21,7 @@ from flota.docker_api.server import application
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.findings import data, placement
 from flota.manager.findings import nodes as node_findings
+from flota.model.task_states import is_wanted
 from flota.specs.docker_api import responses
 from flota.specs.findings import Severity
 from flota.stacks.compose.loading import Source, load
@@ -28,7 +29,6 @@ from flota.stacks.translation.stack import translate
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.control_pb2 import UpdateNodeRequest
 from flota.v1.objects_pb2 import Service
-from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodePressure
 from tests.simulation.orchestration.followed import Servers
 from tests.unit.dashboard.conftest import Site

@@ -4,9 +4,9 @@ import html
 import re
 
 from flota.dashboard.listing import Listing
+from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.objects_pb2 import Node, Secret
-from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE
 from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site
 

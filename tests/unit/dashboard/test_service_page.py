@@ -9,6 +9,7 @@ import pytest
 from flota.client import services
 from flota.dashboard import service_details
 from flota.dashboard.view_models import view_service
+from flota.model.task_states import RELEASE_SLOT, RUN_SLOTS
 from flota.reverse_proxy.model import Target
 from flota.reverse_proxy.traffic import route_counters
 from flota.v1.control_pb2 import GetConfigRequest
@@ -16,7 +17,6 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import RELEASE_SLOT, RUN_SLOTS
 from flota.v1.tasks_pb2 import RouteStats
 from flota.v1.types_pb2 import TaskState
 from tests.unit.cli.stacks import QUICK

@@ -12,6 +12,7 @@ from flota.docker_api.filters import Filters
 from flota.docker_api.selection import Container
 from flota.docker_api.translation import container
 from flota.docker_api.translation.events import Event
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api import swarm_filters
 from flota.specs.docker_api.filters import Table, check, select
@@ -21,7 +22,6 @@ from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
 from flota.v1.objects_pb2 import Network, Node, Secret, Service, Task
 from flota.v1.types_pb2 import ContainerHealth, Mount, NodeRole, PortConfig, TaskState, Volume
-from flota.v1.volume_labels import ANONYMOUS
 
 HOUR = 3600 * NANO
 _OLD, _NEW = 1_000 * NANO, 2_000_000_000 * NANO

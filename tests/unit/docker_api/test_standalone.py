@@ -9,10 +9,10 @@ from flota.docker_api.translation.container import log_attributes
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_config import port_map
 from flota.docker_api.translation.standalone import attachment, gateway_priority, plain_container, update_of
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import FlotaError, InvalidArgument, Unsupported
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.types_pb2 import Mount, RestartPolicy
-from flota.v1.volume_labels import ANONYMOUS
 
 
 def container(host: dict[str, Any] | None = None, image: dict[str, Any] | None = None, **config: Any) -> PlainContainer:

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.base.restic import program
+from flota.integrations.restic import program
 from flota.manager.clock import SystemClock
+from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.errors import FlotaError
 from flota.v1.backups_pb2 import BackupRepository, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.objects_pb2 import VolumeRestore, VolumeSwap
-from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, RetireVolumeRequest
 from flota.worker.runtime import processes
 from flota.worker.volumes import copy_up

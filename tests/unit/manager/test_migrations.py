@@ -13,8 +13,8 @@ from flota.manager.loop_health import LoopHealth
 from flota.manager.migrations import migrate, until_migrated
 from flota.manager.routing import LeaderRouter
 from flota.manager.store import LocalProposer, Store
+from flota.model.features import LEVEL, OLDEST_LEVEL
 from flota.rpc.errors import TurnedAway, Unavailable
-from flota.v1.features import LEVEL, OLDEST_LEVEL
 from flota.v1.objects_pb2 import Cluster, Service
 from tests.simulation.scenes import on_virtual_time
 

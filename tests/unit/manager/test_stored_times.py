@@ -12,12 +12,12 @@ from flota.manager.controllers.notifications.deploys import Deploy, announce
 from flota.manager.controllers.stacks.lock import Followers, locked_by
 from flota.manager.store import LocalProposer, Store
 from flota.manager.stored_times import AGES, CALENDAR, DISPLAY, EXPIRIES, WAITS, clamp, timestamp_fields
+from flota.model.stack_records import RECORD
 from flota.specs.notifications import DEPLOYED
 from flota.stacks.records import HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackBatch, StackRun
-from flota.v1.stack_records import RECORD
 from flota.v1.store_pb2 import Object
 from tests.present_release import new_cluster
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.base import socket_files
+from flota.base.files import socket_files
 from flota.node.docker_socket import Gateway
 from flota.node.paths import CannotStart
 

@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from flota.base.tcp_connections import Measurements
+from flota.base.traffic.tcp_connections import Measurements
 from flota.manager.raft.transport import RaftTransport
 from flota.rpc import bulk_channels, connecting
 from flota.rpc.errors import Unavailable

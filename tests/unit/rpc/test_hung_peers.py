@@ -14,7 +14,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from flota.base import tcp_connections
+from flota.base.traffic import tcp_connections
 from flota.client.credentials import Credentials
 from flota.client.errors import Unavailable
 from flota.client.managers import with_leader

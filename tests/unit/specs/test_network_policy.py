@@ -4,12 +4,12 @@ import pytest
 
 from flota.cli.failures import BadFlag
 from flota.manager.dispatcher.networks.peers import services_of
+from flota.model.networks.network_policy import parse_entry
 from flota.specs.docker_json import keep_allow_lists
 from flota.specs.networks.policy import policy_warnings
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.syntax.ports import parse_port
 from flota.stacks.translation.stack import translate
-from flota.v1.network_policy import parse_entry
 from flota.v1.objects_pb2 import Node, NodeDescription, Service, Task
 from flota.v1.releases_pb2 import Gate
 from tests.unit.cli.service_flags import created, updated

@@ -5,12 +5,12 @@ from string import ascii_letters
 
 import pytest
 
+from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.specs.volumes.backup_states import outlasts_retention, rival, set_history
 from flota.specs.volumes.history import advanced, merged
 from flota.specs.volumes.states import Order, compare_directories, lacks, needs_choice
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.types_pb2 import VolumeHistory
-from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from flota.checkout.ignored_data import data_patterns
 from flota.cli.stack.shipping import LocalFolder
+from flota.model.volumes.volume_labels import SUBFOLDERS
 from flota.stacks.additions import apply_additions
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_variables
@@ -16,7 +17,6 @@ from flota.stacks.translation.relative_mounts import translate_with_files
 from flota.stacks.translation.to_compose import service_tree
 from flota.templates import Template
 from flota.v1.objects_pb2 import Service
-from flota.v1.volume_labels import SUBFOLDERS
 from tests.unit.stacks.helpers import project, stack, write
 
 

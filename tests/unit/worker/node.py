@@ -9,11 +9,11 @@ from functools import wraps
 from pathlib import Path
 from typing import Any
 
+from flota.model.task_states import short_name
 from flota.overlay import Sandbox
 from flota.overlay.kernel.sock_diag import Reach
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
-from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import Platform, PortConfig, TaskState, TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import ImageNotFound

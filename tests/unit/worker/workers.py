@@ -3,9 +3,9 @@
 import asyncio
 from pathlib import Path
 
+from flota.model.task_states import short_name
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.runtime.container import ContainerState
 from flota.worker.tasks.journal import Journal

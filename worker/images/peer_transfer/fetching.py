@@ -15,6 +15,7 @@ import grpc.aio
 
 from flota.base.background import cancel
 from flota.base.deadlines import MAX_ROUND_TRIP
+from flota.model.networks.node_reach import WayTo, as_advertised
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import peer_channel
 from flota.rpc.connecting import hangs
@@ -29,7 +30,6 @@ from flota.v1.images_pb2 import (
     ReadLayerRequest,
 )
 from flota.v1.images_pb2_grpc import NodeImagesStub
-from flota.v1.node_reach import WayTo, as_advertised
 from flota.worker.images.archives import digest_of
 from flota.worker.images.errors import BadImage
 from flota.worker.images.peer_transfer.offers import proven_manifest

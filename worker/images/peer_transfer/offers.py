@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from weakref import WeakValueDictionary
 
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
 from flota.worker.images.archives import DEEPEST, Manifest, descriptor_digest, digest_of
 from flota.worker.images.errors import BadImage
 from flota.worker.images.incoming_layer import ArrivingLayer

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from flota.base.background import in_thread
-from flota.base.tcp_connections import Measurements, connections_to, measure
+from flota.base.traffic.tcp_connections import Measurements, connections_to, measure
 from flota.v1.images_pb2 import LayerPart, RelayedPart
 from flota.worker.images.peer_transfer.wire import allow_for_distance, decompressed
 

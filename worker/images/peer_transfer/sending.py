@@ -11,8 +11,8 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 from flota.base.background import in_thread
-from flota.base.bulk_traffic import yielding
-from flota.base.tcp_connections import connections_to, measure
+from flota.base.traffic.bulk_traffic import yielding
+from flota.base.traffic.tcp_connections import connections_to, measure
 from flota.rpc.auth.callers import host_of_peer
 from flota.worker.images.peer_transfer.wire import SMALL_PART, allow_for_distance, compressed
 

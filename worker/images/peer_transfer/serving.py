@@ -13,15 +13,16 @@ from typing import Any
 import structlog
 
 from flota.base.background import to_the_end
-from flota.base.own_memory import reusing_large_blocks
-from flota.base.rate_limit import RateLimit
+from flota.base.processes.own_memory import reusing_large_blocks
+from flota.base.traffic.rate_limit import RateLimit
+from flota.model.image_references import ImageReference
+from flota.model.networks.node_ports import IMAGE_PORT
 from flota.rpc.auth.callers import Trust, current_caller
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, ResourceExhausted
 from flota.rpc.servers import node_server
 from flota.specs.image_ownership import BUILT_FOR
 from flota.v1 import images_pb2_grpc
-from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import (
     GetHeldImageRequest,
     GetHeldImageResponse,
@@ -33,7 +34,6 @@ from flota.v1.images_pb2 import (
     RelayedPart,
     RelayLayerRequest,
 )
-from flota.v1.node_ports import IMAGE_PORT
 from flota.worker.images.archives import Manifest
 from flota.worker.images.catalogue import parse_name
 from flota.worker.images.errors import BadImage, ImageNotFound, Withdrawn, as_api_errors

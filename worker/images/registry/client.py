@@ -7,8 +7,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import Unavailable
-from flota.v1.image_references import ImageReference
 from flota.worker.images.credentials import credentials, name_and_password
 from flota.worker.images.errors import PullRefused
 from flota.worker.images.registry.configuration import Configuration, Endpoint, SwarmRegistries, with_ranges

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
 from flota.worker.images.errors import RegistryBlocked, RegistryUnavailable
 
 HUB, HUB_SERVER = "docker.io", "registry-1.docker.io"

@@ -24,7 +24,7 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool
 
 from flota.base.background import to_the_end
-from flota.base.bulk_traffic import yielding
+from flota.base.traffic.bulk_traffic import yielding
 from flota.worker.images.registry import socks
 from flota.worker.images.registry.download_window import DownloadWindow
 from flota.worker.images.registry.failures import ConnectionFailed

@@ -1,14 +1,14 @@
 """Keeps a download from filling a modem's buffer, in which heartbeats and lease renewals would wait.
 
-A registry chooses its own congestion control, so this end limits the TCP receive window (base/line_sharing.py).
+A registry chooses its own congestion control, so this end limits the TCP receive window (base/traffic/line_sharing.py).
 """
 
 import socket
 import time
 from contextlib import suppress
 
-from flota.base.line_sharing import WindowRule
-from flota.base.tcp_connections import measure
+from flota.base.traffic.line_sharing import WindowRule
+from flota.base.traffic.tcp_connections import measure
 
 # A larger window, in bytes, is left to the kernel.
 _LARGEST_LIMIT = 8 << 20

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 from flota.base.background import to_the_end
-from flota.base.complete_io import read_at
+from flota.base.files.complete_io import read_at
 from flota.base.wall_time import date_before
 
 # Seconds for which a blob without a reference is kept.

@@ -10,8 +10,8 @@ from urllib.parse import urljoin
 
 import structlog
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
-from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import digest_of
 from flota.worker.images.credentials import Credentials
 from flota.worker.images.errors import (

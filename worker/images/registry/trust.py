@@ -11,7 +11,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.base import file_versions
+from flota.base.files import file_versions
 from flota.worker.images.errors import RegistryUnavailable
 from flota.worker.images.registry.configuration import HUB, HUB_SERVER
 

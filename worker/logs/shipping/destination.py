@@ -11,10 +11,10 @@ from typing import Protocol
 
 import structlog
 
-from flota.base import file_versions
 from flota.base.backoff import Backoff
 from flota.base.fairness import round_robin
-from flota.v1 import log_drivers
+from flota.base.files import file_versions
+from flota.model import log_drivers
 from flota.worker import metrics
 from flota.worker.logs.shipping.batch import Batch
 from flota.worker.logs.shipping.fluentd import Fluentd

@@ -9,16 +9,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
+from flota.model import ids, log_drivers
+from flota.model.container_labels import container_labels
+from flota.model.task_states import task_name
 from flota.specs.errors import BadValue
 from flota.specs.ownership import STACK, queue_owner
 from flota.specs.services.task_templates import template_functions
 from flota.specs.syntax.units import parse_duration
 from flota.templates import Row, Strings, Template, TemplateError
-from flota.v1 import ids, log_drivers
-from flota.v1.container_labels import container_labels
 from flota.v1.logs_pb2 import LogCollector
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import task_name
 
 _FILE = "order.json"
 # A separate file, because a worker of an earlier release ignores a log config that has an unknown field.

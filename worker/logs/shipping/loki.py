@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit
 import urllib3
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.v1 import log_drivers
+from flota.model import log_drivers
 from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
 from flota.worker.logs.shipping.transports import Refused, TooLarge

@@ -18,10 +18,10 @@ from contextlib import nullcontext
 from typing import NamedTuple, Protocol
 
 from flota.base.backoff import Backoff
-from flota.base.bulk_traffic import yielding
-from flota.base.line_sharing import Pacer
-from flota.base.tcp_connections import measure
-from flota.v1.log_drivers import Address
+from flota.base.traffic.bulk_traffic import yielding
+from flota.base.traffic.line_sharing import Pacer
+from flota.base.traffic.tcp_connections import measure
+from flota.model.log_drivers import Address
 
 _CONNECT_LIMIT = 10.0
 # Timeout in seconds for sent data to arrive. Over TCP, each acknowledgement restarts it, as a thin line needs longer.

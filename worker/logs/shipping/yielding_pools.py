@@ -1,4 +1,4 @@
-"""urllib3's connection pools, whose requests yield to heartbeats on a slow line (base/bulk_traffic.py).
+"""urllib3's connection pools, whose requests yield to heartbeats on a slow line (base/traffic/bulk_traffic.py).
 
 The classes keep urllib3's names, because its errors show them to the user.
 """
@@ -8,8 +8,8 @@ from typing import Any
 import urllib3
 import urllib3.connection
 
-from flota.base.bulk_traffic import yielding
-from flota.base.line_sharing import Pacer
+from flota.base.traffic.bulk_traffic import yielding
+from flota.base.traffic.line_sharing import Pacer
 
 
 class HTTPConnection(urllib3.connection.HTTPConnection):

@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any
 
 from flota.base.background import cancel
+from flota.model.task_states import is_canary, is_replica
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
-from flota.v1.task_states import is_canary, is_replica
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, TaskStatus
 from flota.worker.runtime.container import Exit
 from flota.worker.runtime.processes import Completed

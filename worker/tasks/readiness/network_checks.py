@@ -11,7 +11,7 @@ from contextlib import closing
 
 from flota.base import http_requests
 from flota.base.background import cancel
-from flota.v1.network_options import HOST
+from flota.model.networks.network_options import HOST
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime.container import NotStarted
 from flota.worker.runtime.processes import Completed

@@ -22,9 +22,10 @@ import structlog
 from google.protobuf.empty_pb2 import Empty
 
 from flota.base.background import in_thread, to_the_end
-from flota.base.restic.access import ResticError
-from flota.base.restic.keys import change_keys
-from flota.base.restic.repository import Repository
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.keys import change_keys
+from flota.integrations.restic.repository import Repository
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.specs.volumes.backup_states import outlasts_retention, set_history
 from flota.v1 import backups_pb2_grpc, types_pb2
@@ -41,8 +42,7 @@ from flota.v1.backups_pb2 import (
 )
 from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import ANONYMOUS
-from flota.worker import private_directories
+from flota.worker.files import private_directories
 from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from flota.base.background import in_thread, to_the_end
-from flota.base.durable_files import write_durably
+from flota.base.files.durable_files import write_durably
 from flota.v1.backups_pb2 import BackUpResponse
 from flota.v1.specs_pb2 import BackupPlan
 from flota.worker.runtime.container import ContainerError

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-from flota.base.restic.access import ResticError, parse_url
-from flota.base.restic.repository import SPACE_POLL_INTERVAL, Repository
+from flota.integrations.restic.access import ResticError, parse_url
+from flota.integrations.restic.repository import SPACE_POLL_INTERVAL, Repository
 from flota.worker.runtime import network_shares
 from flota.worker.volumes import space
 

@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 
 from flota.base.background import to_the_end
-from flota.base.durable_files import sync_directory
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import sync_directory
+from flota.base.files.path_checks import exists
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
-from flota.worker import private_directories
+from flota.worker.files import private_directories
 from flota.worker.runtime import mounts, network_shares
 from flota.worker.volumes import driver_mounts
 

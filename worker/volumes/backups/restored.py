@@ -6,8 +6,8 @@ import stat
 from pathlib import Path
 
 from flota.base.background import in_thread
-from flota.base.restic.access import ResticError
-from flota.base.restic.repository import Repository
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.repository import Repository
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.worker.runtime import processes
 from flota.worker.volumes import space

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 
-from flota.base.durable_files import sync_directory
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import sync_directory
+from flota.base.files.path_checks import exists
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeSwap
 from flota.worker.runtime import mounts

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from flota.base.background import cancel, to_the_end
-from flota.base.path_checks import exists
+from flota.base.files.path_checks import exists
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.worker import metrics
 from flota.worker.runtime import mounts

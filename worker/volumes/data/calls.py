@@ -8,7 +8,7 @@ from typing import Any
 import structlog
 
 from flota.base.background import cancel
-from flota.base.own_memory import reusing_large_blocks
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.v1 import volume_data_pb2_grpc
 from flota.v1.volume_data_pb2 import (

@@ -8,7 +8,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from flota.base.complete_io import read_at, write_at
+from flota.base.files.complete_io import read_at, write_at
 from flota.worker.volumes.transfer import attributes, frames
 from flota.worker.volumes.transfer.differ import Differ
 from flota.worker.volumes.transfer.frames import Change

@@ -17,8 +17,8 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.base.durable_files import sync_directory
-from flota.base.path_checks import is_dir
+from flota.base.files.durable_files import sync_directory
+from flota.base.files.path_checks import is_dir
 from flota.worker.volumes import import_records, space, storage_markers
 from flota.worker.volumes.data import changes, clones, progress, saved_index
 from flota.worker.volumes.data.saved_index import DirectoryIndex

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
-from flota.base.own_memory import reusing_large_blocks
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.worker.volumes.data import directory_import
 from flota.worker.volumes.transfer import helper
 from flota.worker.volumes.transfer.helper import Order

@@ -10,7 +10,7 @@ import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from pathlib import Path
 
-from flota.base import programs
+from flota.base.processes import programs
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_data_pb2 import ExportRequest, ExportResponse

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
-from flota.base import programs
 from flota.base.background import cancel, in_thread, to_the_end
-from flota.base.durable_files import sync_directory
+from flota.base.files.durable_files import sync_directory
+from flota.base.processes import programs
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.volume_data_pb2 import DataProgress, ImportResult, ImportStart, ImportState
 from flota.worker.volumes import histories, import_records, space, storage_markers

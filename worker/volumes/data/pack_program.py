@@ -18,8 +18,8 @@ import tarfile
 from pathlib import Path
 from typing import BinaryIO
 
-from flota.base.complete_io import read_at
-from flota.base.own_memory import reusing_large_blocks
+from flota.base.files.complete_io import read_at
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.worker.volumes import storage_markers
 from flota.worker.volumes.data import acls, changes
 from flota.worker.volumes.transfer import attributes, helper, tree

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from flota.base.own_memory import reusing_large_blocks
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.worker.volumes.data import changes, saved_index
 from flota.worker.volumes.transfer import frames, helper
 from flota.worker.volumes.transfer.differ import Differ

@@ -16,9 +16,9 @@ from pathlib import Path
 from queue import Queue
 from urllib.parse import unquote
 
-from flota.base.complete_io import read_at, write_at
-from flota.base.own_memory import reusing_large_blocks
-from flota.base.tars import BoundedTar, HeaderTooLarge
+from flota.base.files.complete_io import read_at, write_at
+from flota.base.files.tars import BoundedTar, HeaderTooLarge
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.worker.images.chroot_thread import confined
 from flota.worker.images.chunks import CHUNK, ChunkStream
 from flota.worker.images.compression import Damaged, Readable, plain

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from flota.base.background import in_thread, to_the_end
-from flota.worker import private_directories
+from flota.worker.files import private_directories
 from flota.worker.runtime import mounts
 from flota.worker.volumes.store import Volumes
 

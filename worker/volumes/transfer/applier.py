@@ -11,7 +11,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from flota.base.complete_io import read_at, write_at
+from flota.base.files.complete_io import read_at, write_at
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.attributes import Attributes
 from flota.worker.volumes.transfer.frames import Change

@@ -10,10 +10,10 @@ import time
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from flota.base import bulk_traffic
 from flota.base.deadlines import NEAR_MS, SLOW_LINE, allowing_for
-from flota.base.rate_limit import RateLimit
-from flota.base.tcp_connections import measure
+from flota.base.traffic import bulk_traffic
+from flota.base.traffic.rate_limit import RateLimit
+from flota.base.traffic.tcp_connections import measure
 from flota.rpc.auth.identity import MANAGER_OU, WORKER_OU, shown_in
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change

@@ -11,7 +11,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from flota.base.complete_io import DISK_ERRORS, read_at
+from flota.base.files.complete_io import DISK_ERRORS, read_at
 from flota.base.wall_time import wall_time_ns
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.frames import Change

@@ -6,10 +6,10 @@ Such a move overwrote the copy, and kept its earlier state in `fallback/`. All f
 import shutil
 from pathlib import Path
 
-from flota.base import path_checks
-from flota.base.complete_io import matching
-from flota.base.durable_files import sync_directory
-from flota.v1.volume_moves import MOVE_SERIALS
+from flota.base.files import path_checks
+from flota.base.files.complete_io import matching
+from flota.base.files.durable_files import sync_directory
+from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.worker.volumes.transfer import incoming, journal
 
 

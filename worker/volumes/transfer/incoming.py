@@ -8,9 +8,9 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
-from flota.base.durable_files import sync_directory, write_durably
-from flota.base.format_versions import json_text, read_json
-from flota.base.path_checks import exists
+from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.files.format_versions import json_text, read_json
+from flota.base.files.path_checks import exists
 from flota.worker.volumes import space
 from flota.worker.volumes.transfer import journal, tree
 from flota.worker.volumes.transfer.mirror import Mirror

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from flota.base.path_checks import exists
+from flota.base.files.path_checks import exists
 from flota.specs.volumes.missing_source import DOCKER_SOCKETS
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_transfers_pb2 import CheckTaskRequest, CheckTaskResponse

@@ -14,8 +14,8 @@ from typing import BinaryIO, NamedTuple
 
 from xxhash import xxh3_128_digest
 
-from flota.base.complete_io import read_at
-from flota.base.path_checks import exists
+from flota.base.files.complete_io import read_at
+from flota.base.files.path_checks import exists
 from flota.base.wall_time import wall_time_ns
 from flota.worker.volumes import space
 from flota.worker.volumes.transfer import frames

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from flota.model.error_reasons import Reason
 from flota.specs.status_phrases import RECEIVER_SAYS
-from flota.v1.error_reasons import Reason
 from flota.worker.volumes.transfer import frames, helper, references
 from flota.worker.volumes.transfer.connection import HANDSHAKE_LIMIT, Connection
 from flota.worker.volumes.transfer.differ import Differ

@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from flota.base.complete_io import DISK_ERRORS
-from flota.v1.error_reasons import Reason
+from flota.base.files.complete_io import DISK_ERRORS
+from flota.model.error_reasons import Reason
 from flota.worker.volumes.transfer import system
 
 # The maximum directory depth. Each level takes a descriptor.

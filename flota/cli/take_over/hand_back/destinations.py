@@ -15,9 +15,9 @@ from flota.cli.take_over.containers import Container, DockerMount, DockerVolume
 from flota.cli.take_over.guard import original_name
 from flota.cli.take_over.hand_back.facts import Facts, reported_volume
 from flota.cli.take_over.mounts import users_of
+from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.specs.volumes.writers import data_binds, lasting_volumes
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import DATA_FOLDER
 
 
 @dataclass

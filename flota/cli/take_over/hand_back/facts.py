@@ -12,14 +12,14 @@ from flota.cli.take_over.facts import Pass, Size
 from flota.cli.take_over.guard import original_name
 from flota.cli.take_over.journal import FormerState, Journal
 from flota.cli.take_over.mounts import users_of
+from flota.model.task_states import is_terminal
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.ownership import STACK
 from flota.specs.volumes.kept_names import original_of
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Mount, Volume
-from flota.v1.volume_labels import ANONYMOUS
 
 
 class Disk(NamedTuple):

@@ -17,9 +17,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from flota.base import programs
 from flota.base.background import cancel, in_thread
-from flota.base.durable_files import sync_directory
+from flota.base.files.durable_files import sync_directory
+from flota.base.processes import programs
 from flota.base.wall_time import wall_time
 from flota.cli.failures import CommandFailed
 from flota.cli.take_over.hand_back.destinations import is_volume_named

@@ -10,9 +10,9 @@ from posixpath import normpath
 from flota.cli.provisioning.ssh_destinations import destination_for
 from flota.cli.take_over.hand_back.facts import Facts, RemoteBind
 from flota.client.addresses import parts_of
+from flota.model.task_states import is_terminal
 from flota.specs.node_names import node_name
 from flota.specs.volumes.writers import data_binds
-from flota.v1.task_states import is_terminal
 
 _RSYNC = ("rsync", "-asHAXS", "--numeric-ids", "--delete")
 

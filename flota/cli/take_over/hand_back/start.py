@@ -14,11 +14,11 @@ from flota.cli.take_over.differences import service_differences
 from flota.cli.take_over.guard import MISSING_NETWORK, original_name
 from flota.cli.take_over.hand_back.facts import Facts
 from flota.cli.take_over.images import version_difference
+from flota.model.networks.network_options import PREDEFINED
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import max_replicas
 from flota.stacks.difference import by_names
 from flota.stacks.translation.names import IMAGE
-from flota.v1.network_options import PREDEFINED
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 

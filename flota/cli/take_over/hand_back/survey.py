@@ -11,7 +11,7 @@ from pathlib import Path
 
 import grpc
 
-from flota.base.disk_reserve import beyond_reserve
+from flota.base.files.disk_reserve import beyond_reserve
 from flota.cli.session import Session
 from flota.cli.take_over.docker import Docker
 from flota.cli.take_over.facts import Size

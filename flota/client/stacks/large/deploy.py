@@ -26,6 +26,8 @@ from flota.client.stacks.large.removed_tasks import wait_until_gone
 from flota.client.stacks.large.rotations import external_versions, older_values
 from flota.client.stacks.reporting import Options, Reporter, wait_for
 from flota.client.waiting import Display
+from flota.model.error_reasons import refused_change
+from flota.model.task_states import is_wanted
 from flota.rpc.errors import names_in, reason_of
 from flota.specs.services.convergence import Convergence
 from flota.stacks import changes as planned
@@ -35,9 +37,7 @@ from flota.stacks.fingerprint import same_secret
 from flota.stacks.plan import DeployPlan
 from flota.stacks.plan import plan as make_plan
 from flota.v1 import control_pb2 as api
-from flota.v1.error_reasons import refused_change
 from flota.v1.stack_pb2 import StackChange, StackEvent
-from flota.v1.task_states import is_wanted
 
 if TYPE_CHECKING:
     from flota.client.session import Session

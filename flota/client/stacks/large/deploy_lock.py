@@ -16,9 +16,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
 from flota.client.errors import Conflict
+from flota.model.stack_records import RECORD
 from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
-from flota.v1.stack_records import RECORD
 
 if TYPE_CHECKING:
     from flota.client.session import Session

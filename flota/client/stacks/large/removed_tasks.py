@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flota.client.watch import Selector, View, watch_until
-from flota.v1.task_states import is_terminal
+from flota.model.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
 if TYPE_CHECKING:

@@ -3,12 +3,12 @@
 The reboot controller sets `NodeReboot.restores_spread` and waits. The rebalancer makes the moves.
 """
 
+from flota.manager.eligibility.demand import spread_preferences
+from flota.manager.eligibility.eligibility import eligible_nodes
 from flota.manager.orchestrator.model.tasks import is_active
 from flota.manager.orchestrator.moves.rebalance.movable import is_moving
 from flota.manager.orchestrator.moves.rebalance.plan import Goal, Request, plan
 from flota.manager.scheduler.candidates import zone_labels
-from flota.manager.scheduler.demand import spread_preferences
-from flota.manager.scheduler.eligibility import eligible_nodes
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import ReadTables
 from flota.v1.objects_pb2 import Node, Service

@@ -15,7 +15,9 @@ from random import Random
 
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
-from flota.manager.orchestrator.model import decision_log
+from flota.manager.eligibility.affinity import broken_affinities
+from flota.manager.eligibility.failures import FAILURES_COUNT_FOR
+from flota.manager.operations import decision_log
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.moves.rebalance.after_reboot import requests_after_reboot, restores_spread
@@ -26,11 +28,10 @@ from flota.manager.orchestrator.moves.rebalance.tied_followers import requests_t
 from flota.manager.orchestrator.moves.relocation import begin
 from flota.manager.orchestrator.supervision.first_move import unproven_moves
 from flota.manager.orchestrator.supervision.relocation_policy import starts_first
-from flota.manager.scheduler.affinity import broken_affinities
-from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.model.task_states import is_wanted
 from flota.specs.constraints import affinities_of
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify
@@ -38,7 +39,6 @@ from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import RebalancePolicy, TaskState
 
 # Seconds between two polls.

@@ -15,12 +15,12 @@ from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, replace
 from enum import IntEnum, auto
 
+from flota.manager.eligibility.affinity import broken_affinities
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.nodes import NodeInfo
 from flota.manager.orchestrator.moves.rebalance.movable import is_tied, own_volume, settled_tasks, would_go_down
-from flota.manager.scheduler.affinity import broken_affinities
 from flota.manager.scheduler.candidates import Zone
-from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
-from flota.manager.scheduler.nodes import NodeInfo
 from flota.manager.scheduler.placement import Group
 from flota.manager.store import ReadTables
 from flota.specs.node_names import node_name

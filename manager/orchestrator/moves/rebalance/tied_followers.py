@@ -1,10 +1,10 @@
 """Brings a service back to a task that must run beside it, and that its data keeps from following. Pure."""
 
+from flota.manager.homes.placement import homes
 from flota.manager.orchestrator.moves.rebalance.plan import Goal, Request
 from flota.manager.store import ReadTables
-from flota.manager.volumes.placement import homes
+from flota.model.task_states import is_replica, is_wanted
 from flota.specs.constraints import affinities_of
-from flota.v1.task_states import is_replica, is_wanted
 
 
 def requests_to_return(tables: ReadTables) -> list[Request]:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator
 
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.readiness.guess.lapsed_ports import PortHistory, withdrawn_ports
+from flota.model.networks.listening_ports import SHORT_TIMEOUT, exposed_ports, reported_ports, retargeted
 from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import (
     Phase,
@@ -19,7 +20,6 @@ from flota.specs.rollout.lifecycle import (
 )
 from flota.specs.rollout.monitoring import launched_at
 from flota.specs.services.service_tasks import place_of
-from flota.v1.listening_ports import SHORT_TIMEOUT, exposed_ports, reported_ports, retargeted
 from flota.v1.objects_pb2 import Service, Task
 
 

@@ -15,10 +15,10 @@ from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.timers import Timers
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.model.task_states import is_presumed_lost
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, occupies_node
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import TaskState
 
 ORPHAN_AFTER = 24 * 3600.0

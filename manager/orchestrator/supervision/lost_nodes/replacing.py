@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.model.tasks import is_node_ready
+from flota.model.task_states import is_presumed_lost
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, occupies_node
 from flota.specs.services.replicas import replicas_of
@@ -19,7 +20,6 @@ from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import lease_of
 from flota.specs.volumes.writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
-from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import TaskState
 
 # Seconds of unreachability before replacing tasks that often must not run twice: single replicas and jobs. The value is

@@ -31,7 +31,7 @@ SHORTENED = {
     "flota.manager.controllers.features": {"WAY_BACK": 1.0},
     # The rows of a lab cause more messages, and longer ones, than a notifier's limits allow.
     "flota.manager.controllers.notifications.outbox": {"PERIOD": 4.0, "_MAX_LINES": 200},
-    "flota.manager.controllers.notifications.decide": {"_MAX_CONSEQUENCE_LENGTH": 300},
+    "flota.manager.alerts.decide": {"_MAX_CONSEQUENCE_LENGTH": 300},
 }
 if "FLOTA_TEST_APPRISE" not in os.environ:
     _SENDER = (sys.executable, "-I", "-S", str(Path(__file__).with_name("plain_sender.py")))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.base.format_versions import release
+from flota.base.files.format_versions import release
 from flota.cli.doctor import machine, swarm
 from flota.cli.doctor.finding import Finding
 from flota.cli.doctor.machine import Machine

@@ -4,7 +4,7 @@ import re
 import subprocess
 from importlib.resources import files
 
-from flota.worker.kernel_settings import raise_sysctls
+from flota.worker.host.kernel_settings import raise_sysctls
 
 
 def run_part(root, script, first, last):

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from flota.base.package_files import BadPackage, describe
 from flota.cli.packaging import libraries
 from flota.cli.packaging.contents import _control, make_package
 from flota.cli.packaging.versions import debian_version, is_newer
+from flota.integrations.package_files import BadPackage, describe
 
 ROOT = Path(__file__).resolve().parents[4]
 UV = ROOT / ".cache/uv/bin/uv"
@@ -76,7 +76,7 @@ def test_a_package_for_another_architecture_is_complete_and_reproducible(index: 
         f"{python}-aarch64-linux-gnu.so" for python in PYTHONS
     ]
     for name in (
-        *(f"{site}/flota/{name}" for name in ("worker/upgrade.sh", "v1/ids.py", "cli/packaging/uv.lock")),
+        *(f"{site}/flota/{name}" for name in ("worker/upgrade.sh", "flota/model/ids.py", "cli/packaging/uv.lock")),
         "usr/lib/systemd/system/flota.service",
         "usr/share/man/man1/flota-node-add.1.gz",
         "usr/share/doc/flota/copyright",

@@ -5,8 +5,8 @@ import pytest
 from flota.cli.provisioning import firewall_rules
 from flota.cli.provisioning.firewall_rules import Host, Opening
 from flota.cli.provisioning.network_test import closed_ports
+from flota.model.networks.node_reach import tunnel_address_of
 from flota.v1.checks_pb2 import CheckedPort, NetworkReport
-from flota.v1.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import Node
 
 

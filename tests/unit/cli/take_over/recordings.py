@@ -5,7 +5,7 @@ from pathlib import Path
 
 from flota.cli.take_over.containers import Container
 from flota.cli.take_over.facts import DockerImage, Facts
-from flota.v1.features import LEVEL
+from flota.model.features import LEVEL
 from flota.v1.objects_pb2 import Cluster
 from tests.unit.stacks.helpers import stack
 

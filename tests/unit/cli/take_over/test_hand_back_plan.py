@@ -14,11 +14,11 @@ from flota.cli.take_over.hand_back.plan import Side, make_plan, not_running
 from flota.cli.take_over.hand_back.plan_text import ending_lines, plan_lines
 from flota.cli.take_over.hand_back.survey import real_paths
 from flota.cli.take_over.journal import FormerState, Journal, Journals, Phase
+from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.specs.ownership import STACK
 from flota.stacks.additions import apply_additions
 from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.types_pb2 import NODE_STATE_DOWN, NODE_STATE_READY, Volume
-from flota.v1.volume_labels import DATA_FOLDER
 from tests.unit.cli.take_over.projects import ANONYMOUS, DB, container
 from tests.unit.cli.take_over.recordings import FILE, project, recorded
 from tests.unit.stacks.helpers import stack

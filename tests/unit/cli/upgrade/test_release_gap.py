@@ -9,7 +9,7 @@ from flota.cli.commands import setup, upgrade
 from flota.cli.machine import installation
 from flota.cli.packaging import sources
 from flota.cli.upgrade import plan, run
-from flota.v1.features import OLDEST_LEVEL
+from flota.model.features import OLDEST_LEVEL
 from flota.v1.types_pb2 import NodeState
 
 

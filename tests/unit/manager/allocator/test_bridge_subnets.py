@@ -4,8 +4,8 @@ from ipaddress import ip_network
 
 import pytest
 
-from flota.manager.allocator.addresses import Exhausted
-from flota.manager.allocator.networks import Networks
+from flota.manager.ipam.addresses import Exhausted
+from flota.manager.ipam.networks import Networks
 from flota.specs.networks.subnets import Pools
 from flota.v1.objects_pb2 import Network
 

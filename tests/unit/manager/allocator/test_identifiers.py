@@ -1,6 +1,6 @@
 """VXLAN ids: new ones avoid Docker's range, and existing networks keep theirs."""
 
-from flota.manager.allocator.networks import Networks
+from flota.manager.ipam.networks import Networks
 from flota.v1.objects_pb2 import Network
 from flota.v1.types_pb2 import IpamConfig
 

@@ -4,8 +4,8 @@ import ipaddress
 
 import pytest
 
-from flota.manager.allocator.addresses import Exhausted, Taken
-from flota.manager.allocator.networks import Networks
+from flota.manager.ipam.addresses import Exhausted, Taken
+from flota.manager.ipam.networks import Networks
 from flota.v1.objects_pb2 import Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig
 from tests.unit.manager.allocator.networks import NOW, allocation, network

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from flota.manager.allocator.addresses import Exhausted
+from flota.manager.ipam.addresses import Exhausted
 from flota.v1.objects_pb2 import Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig
 from tests.unit.manager.allocator.networks import NOW, allocation, network

@@ -11,8 +11,8 @@ from flota.manager.allocator.loop import Allocator
 from flota.manager.raft.interface import NoQuorum
 from flota.manager.store import LocalProposer, Store
 from flota.manager.watch_loop import RETRY_DELAY
+from flota.model.task_states import is_terminal
 from flota.v1.objects_pb2 import Network, Node, Service, Task
-from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import EndpointSpec, TaskState
 from tests.present_release import new_cluster
 from tests.simulation.virtual_time import VirtualClock, run

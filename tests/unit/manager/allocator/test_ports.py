@@ -7,9 +7,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from flota.manager.allocator.addresses import Exhausted, Taken
 from flota.manager.allocator.ports import assign_ports
 from flota.manager.allocator.state import Allocation
+from flota.manager.ipam.addresses import Exhausted, Taken
 from flota.manager.store import LocalProposer, Store
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import PortConfig

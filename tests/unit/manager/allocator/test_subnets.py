@@ -12,9 +12,9 @@ from flota.manager.allocator.loop import Allocator
 from flota.manager.bootstrap import create_cluster, first_identity, pool_warnings
 from flota.manager.operations.subnets import change_subnets
 from flota.manager.store import LocalProposer, Store
+from flota.model.networks.address_ranges import MAX_RANGES, first_free, parsed, reported
 from flota.rpc.errors import FlotaError
 from flota.specs.networks.subnets import warnings_for_node
-from flota.v1.address_ranges import MAX_RANGES, first_free, parsed, reported
 from flota.v1.control_pb2 import SubnetChange
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task

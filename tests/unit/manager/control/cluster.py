@@ -6,7 +6,7 @@ Tests themselves store the objects that workers, the allocator and the scheduler
 import asyncio
 from random import Random
 
-from flota.base.format_versions import release
+from flota.base.files.format_versions import release
 from flota.manager.bootstrap import create_cluster, first_identity
 from flota.manager.clock import Clock, SystemClock, timestamp
 from flota.manager.control.event_summaries import summarize
@@ -14,7 +14,7 @@ from flota.manager.control.servicer import Control
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.store.schema import StoreObject
-from flota.v1.ids import new_id
+from flota.model.ids import new_id
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeRole, NodeState, PortConfig, TaskState

@@ -5,13 +5,13 @@ from google.protobuf import text_format
 
 from flota.manager.clock import timestamp
 from flota.manager.control.one_offs import create_run_task
+from flota.manager.homes.placement.maintenance import why_waits
 from flota.manager.volumes.backups.series import Series, running_task
-from flota.manager.volumes.placement.maintenance import why_waits
+from flota.model.ids import new_id
+from flota.model.task_states import is_maintenance
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.v1.control_pb2 import CreateRunTaskRequest
-from flota.v1.ids import new_id
 from flota.v1.specs_pb2 import BackupPlan
-from flota.v1.task_states import is_maintenance
 from flota.v1.types_pb2 import Platform, TaskState
 from flota.worker.tasks.template import NodeFacts, expanded
 from tests.unit.manager.control.users import BIND, copy, volume

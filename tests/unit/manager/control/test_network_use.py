@@ -4,7 +4,7 @@ import pytest
 
 from flota.manager.operations.address_capacity import capacity, too_small, use_of
 from flota.manager.store import LocalProposer, Store, Transaction
-from flota.v1.features import LEVEL
+from flota.model.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig, TaskState
 

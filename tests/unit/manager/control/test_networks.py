@@ -4,6 +4,7 @@ import pytest
 from google.protobuf import text_format
 
 from flota.manager.operations.rules import check_network
+from flota.model.networks.network_options import is_encrypted
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unsupported
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,
@@ -14,7 +15,6 @@ from flota.v1.control_pb2 import (
     RemoveServiceRequest,
     UpdateServiceRequest,
 )
-from flota.v1.network_options import is_encrypted
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.types_pb2 import PortConfig, TaskState
 from tests.unit.manager.control.cluster import ControlPlane

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.base.format_versions import release
+from flota.base.files.format_versions import release
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.control_pb2 import UpdateClusterRequest
 from flota.v1.objects_pb2 import Node

@@ -9,14 +9,14 @@ from flota.manager.access.users import Users
 from flota.manager.access.webhooks import admit_webhook
 from flota.manager.operations import networks, services
 from flota.manager.operations.secrets_and_configs import CONFIG, create_file, remove_file
+from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE, USERS
+from flota.model.stack_records import RECORD
 from flota.rpc.auth.callers import LOCAL
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.ownership import BACKUP_SECRET, HOOK, HOOK_SERVICE, HOOK_USER, SHARED
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Config, Secret, Service
-from flota.v1.reverse_proxy import CERTIFICATE, PURPOSE, USERS
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec
-from flota.v1.stack_records import RECORD
 from flota.v1.users_pb2 import Owner, RemoveUserRequest, TransferOwnershipRequest
 from tests.unit.manager.control.users import denied, named
 

@@ -11,21 +11,21 @@ from flota.docker_api.progress import is_up_to_date
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.redaction import shown
 from flota.manager.control.one_offs import MAX_AT_ONCE, create_debug_task, create_run_task
-from flota.manager.controllers.reboots.checks import Facts
-from flota.manager.controllers.reboots.plan import plan_reboot
+from flota.manager.findings.reboots.checks import Facts
+from flota.manager.findings.reboots.plan import plan_reboot
 from flota.manager.nodecalls import TaskCalls
 from flota.manager.nodecalls.policy_denials import refusals_of
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.service_decision import decide
 from flota.manager.problems.rules.stalls import UPDATE_STALLED
 from flota.manager.scheduler.loop import Scheduler
+from flota.model.ids import new_id
+from flota.model.task_states import slot_name
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.contract import methods
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted
 from flota.specs.image_ownership import namespace_of
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest
-from flota.v1.ids import new_id
-from flota.v1.task_states import slot_name
 from flota.v1.tasks_pb2 import AttachRequest, CopyRequest, ExecRequest, ForwardRequest, ForwardStart, TopRequest
 from flota.v1.types_pb2 import NodeAvailability, Platform, TaskState, UpdateStatus
 from flota.v1.users_pb2 import Owner

@@ -3,12 +3,12 @@
 import pytest
 
 from flota.manager.operations import secrets_and_configs
+from flota.model.stack_records import RECORD
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import STACK
 from flota.stacks.records import REVISION, pack
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec
 from flota.v1.stack_pb2 import StackRevision
-from flota.v1.stack_records import RECORD
 from tests.unit.manager.control.users import BIND, named, spec
 
 

@@ -12,6 +12,7 @@ from flota.manager.access.privileged_settings import holds
 from flota.manager.access.users import Users
 from flota.manager.controllers.acme.records import Secrets
 from flota.manager.operations import networks, secrets_and_configs, services
+from flota.model.stack_records import RECORD
 from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.ownership import FINGERPRINT, HOOK, HOOK_SERVICE, HOOK_USER, SHARED, STACK
@@ -20,7 +21,6 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListFilters, ListSecretsRequest
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
-from flota.v1.stack_records import RECORD
 from flota.v1.types_pb2 import Platform, UpdateStatus
 from flota.v1.users_pb2 import CreateUserRequest, Owner, RemoveUserRequest, UserRole
 from tests.unit.manager.control.cluster import HeldProposer

@@ -8,13 +8,13 @@ from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.route_rights import check_guards, check_routes
 from flota.manager.access.service_rights import check_service_change
 from flota.manager.operations import networks, secrets_and_configs, services
+from flota.model.routes.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import SHARED
 from flota.specs.syntax.traefik import routes_of_labels
 from flota.v1.control_pb2 import RetryCertificateRequest
 from flota.v1.objects_pb2 import Service
-from flota.v1.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
 from flota.v1.users_pb2 import Owner
 from tests.unit.manager.control.cluster import HeldProposer

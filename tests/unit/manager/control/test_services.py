@@ -5,8 +5,8 @@ import re
 
 import pytest
 
+from flota.manager.eligibility.demand import BINPACK
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
-from flota.manager.scheduler.demand import BINPACK
 from flota.rpc.errors import (
     AlreadyExists,
     FailedPrecondition,

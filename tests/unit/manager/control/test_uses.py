@@ -9,12 +9,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from flota.manager.operations import git_sync, notifiers, secrets_and_configs, services
+from flota.model.routes.reverse_proxy import CERTIFICATE, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListUsesRequest
 from flota.v1.following_pb2 import FollowSpec
-from flota.v1.reverse_proxy import CERTIFICATE, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from tests.unit.manager.control.middlewares import ROUTER, labels
 from tests.unit.manager.control.users import OPERATOR, copy, named

@@ -203,7 +203,7 @@ class Agent:
         call = self.stub.Reports(wait_for_ready=True)
         try:
             await self.call(call.write(report))
-            answer = await self.call(call.read())
+            answer: ReportAnswer = await self.call(call.read())
         finally:
             call.cancel()
         if answer.code:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, Unavailable
@@ -13,7 +14,6 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import AttachNetworkRequest, SessionRequest
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from flota.v1.objects_pb2 import Certificate, NodeDescription, Service
-from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, Peer, TunnelKey, Volume
 from tests.unit.manager.dispatcher.swarm import (
     DISCONNECTED,

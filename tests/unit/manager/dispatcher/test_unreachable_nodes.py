@@ -6,7 +6,7 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from flota.base.idle_times import IdleTimes
+from flota.base.traffic.idle_times import IdleTimes
 from flota.manager.dispatcher.liveness import presence
 from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
 from flota.rpc.channels import node_channel

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from flota.manager.dispatcher.dispatcher import Dispatcher
-from flota.manager.volumes.placement.users import services_naming
+from flota.manager.homes.placement.users import services_naming
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import GetVolumeUsersRequest

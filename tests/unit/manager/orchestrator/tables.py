@@ -12,9 +12,9 @@ from flota.manager.orchestrator.update import prefetch
 from flota.manager.store.schema import KINDS
 from flota.manager.store.tables import Table
 from flota.manager.task_status import note_start
+from flota.model.networks.target_ports import target_ports_of
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.target_ports import target_ports_of
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 from tests.present_release import new_cluster
 

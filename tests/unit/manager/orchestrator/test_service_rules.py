@@ -2,10 +2,10 @@
 
 import pytest
 
+from flota.manager.homes.placement import bind_homes
 from flota.manager.orchestrator.moves.enforcer import evicted
 from flota.manager.orchestrator.reaper import limit_for, surplus
 from flota.manager.orchestrator.rollout import dependencies
-from flota.manager.volumes.placement import bind_homes
 from flota.v1.objects_pb2 import BindHome, Cluster, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, TaskState

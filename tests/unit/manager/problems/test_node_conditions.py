@@ -6,7 +6,7 @@ from copy import deepcopy
 import pytest
 
 from flota.base.conditions import STATE_DIRECTORY, Code
-from flota.base.take_over_journal import LAST_COPY
+from flota.integrations.take_over_journal import LAST_COPY
 from flota.manager.problems.evaluator import Evaluator
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Undecided, View
 from flota.v1.objects_pb2 import Node, NodeCondition, Service, Task

@@ -11,8 +11,8 @@ from google.protobuf.empty_pb2 import Empty
 from flota.base.background import cancel
 from flota.cli.failures import CommandFailed
 from flota.cli.recovery.inventory import State, lost_volumes
+from flota.manager.alerts.loop import Deliveries, Notifications
 from flota.manager.controllers.acme.loop import CertificateLoop
-from flota.manager.controllers.notifications.loop import Deliveries, Notifications
 from flota.manager.controllers.schedules.loop import Schedules
 from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.leader_loops import loop_groups

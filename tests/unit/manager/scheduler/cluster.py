@@ -3,8 +3,8 @@
 from collections import Counter
 from random import Random
 
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.nodes import NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placement
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
-from flota.manager.scheduler.demand import Demand, fills_nodes, reserves_resources
-from flota.manager.scheduler.filters import refusals
+from flota.manager.eligibility.demand import Demand, fills_nodes, reserves_resources
+from flota.manager.eligibility.filters import refusals
+from flota.manager.eligibility.nodes import Held
 from flota.manager.scheduler.node_snapshot import snapshot_of
-from flota.manager.scheduler.nodes import Held
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.v1.objects_pb2 import Network, Task
 from tests.unit.manager.scheduler.objects import (

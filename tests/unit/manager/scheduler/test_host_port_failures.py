@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.failures import Failures
+from flota.manager.eligibility.demand import Demand
+from flota.manager.eligibility.failures import Failures
 from flota.v1.objects_pb2 import Task
 
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from flota.manager.scheduler.demand import Binding, Demand
-from flota.manager.scheduler.filters import explain, refusals
+from flota.manager.eligibility.demand import Binding, Demand
+from flota.manager.eligibility.filters import explain, refusals
 from flota.manager.scheduler.flapping import avoided_by, avoiding
 from flota.specs.limits import ALL_OF_NODE
 from flota.v1.objects_pb2 import Task

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flota.manager.eligibility.affinity import Affinities
+from flota.manager.eligibility.demand import Demand, version_of
+from flota.manager.eligibility.failures import FAILURES_COUNT_FOR
+from flota.manager.eligibility.filters import refusals
 from flota.manager.memory_usage import MemoryUsage
-from flota.manager.scheduler.affinity import Affinities
-from flota.manager.scheduler.demand import Demand, version_of
-from flota.manager.scheduler.failures import FAILURES_COUNT_FOR
-from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.placement import Group
 from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.shared_fate import ABOVE_TOLERANCE, SharedFate

@@ -4,8 +4,8 @@ import copy
 
 from flota.manager.clock import SystemClock, timestamp
 from flota.manager.store import LocalProposer, Store
+from flota.model.features import LEVEL
 from flota.specs.syntax.mounts import parse_mount
-from flota.v1.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.types_pb2 import NodeState, TaskState
 

@@ -5,8 +5,8 @@ from functools import partial
 
 import pytest
 
-from flota.manager.volumes.placement import bind_homes, homes
-from flota.manager.volumes.preflight import bind_sources
+from flota.manager.homes.placement import bind_homes, homes
+from flota.manager.homes.preflight import bind_sources
 from flota.manager.volumes.tracking import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import STACK

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from flota.manager.clock import SystemClock
+from flota.manager.homes.placement import users
+from flota.manager.homes.states import lineages
 from flota.manager.volumes.commands import acceptance
 from flota.manager.volumes.commands.node_calls import VolumeCalls
-from flota.manager.volumes.placement import users
-from flota.manager.volumes.states import lineages
 from flota.manager.volumes.tracking import home_tracker
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import PermissionDenied, Unavailable

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
+from flota.model.networks.network_options import DNS_CACHE_TIMEOUT
 from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
-from flota.v1.network_options import DNS_CACHE_TIMEOUT
 from tests.unit.overlay.inputs import a_change, a_network
 from tests.unit.overlay.questions import question
 

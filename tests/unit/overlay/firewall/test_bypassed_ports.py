@@ -1,8 +1,8 @@
 """The ports that a firewall closes for the machine's programs, but not for published ports."""
 
+from flota.model.networks.node_ports import TCP
 from flota.overlay.firewall.bypassed_ports import bypassed_ports
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
-from flota.v1.node_ports import TCP
 from tests.unit.overlay.testbed import in_testbed
 
 UFW = """-P INPUT DROP

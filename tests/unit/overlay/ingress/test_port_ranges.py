@@ -7,7 +7,9 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flota.manager.scheduler.demand import host_ports
+from flota.manager.eligibility.demand import host_ports
+from flota.model.networks.port_ranges import port_ranges
+from flota.model.networks.target_ports import published_target_ports, target_ports_of
 from flota.overlay.desired import published_ports as publish
 from flota.overlay.desired.published_ports import NodePorts, Ports, Target
 from flota.overlay.ingress.host_ports import Holder, HostPorts
@@ -17,9 +19,7 @@ from flota.specs.rules.service import _check_ports, check_endpoint
 from flota.specs.syntax.ports import parse_port
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Task
-from flota.v1.port_ranges import port_ranges
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.target_ports import published_target_ports, target_ports_of
 from flota.v1.types_pb2 import EndpointSpec, PortConfig
 
 UPLINK = "169.254.192.1"

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from flota.model.networks.node_reach import TUNNEL_RANGES, probe_address_of, tunnel_address_of
 from flota.overlay.wan.links import Links, Seen, endpoints_of
 from flota.v1.dispatcher_pb2 import WanNode
-from flota.v1.node_reach import TUNNEL_RANGES, probe_address_of, tunnel_address_of
 from tests.unit.overlay.testbed import changed
 
 

@@ -5,11 +5,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from flota.model.networks.node_reach import probe_address_of, tunnel_address_of
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import Setting
 from flota.overlay.wireguard.programs import PROGRAM
 from flota.v1.dispatcher_pb2 import WanNode
-from flota.v1.node_reach import probe_address_of, tunnel_address_of
 from tests.unit.overlay.inputs import a_change
 from tests.unit.overlay.testbed import (
     INTERNAL,

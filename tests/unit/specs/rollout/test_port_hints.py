@@ -2,8 +2,8 @@
 
 import pytest
 
+from flota.model.networks.listening_ports import UDP
 from flota.specs.rollout.port_hints import port_hint
-from flota.v1.listening_ports import UDP
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig, TaskState
 

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flota.model.routes.reverse_proxy import LATCH, MIDDLEWARES, PURPOSE, place_of
 from flota.specs.errors import SpecError
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.catalog import Catalog
@@ -16,7 +17,6 @@ from flota.specs.rules.routes import check_routes
 from flota.specs.syntax.routes import parse_route
 from flota.specs.syntax.traefik import follow_labels, read_labels, routes_of_labels
 from flota.v1.objects_pb2 import Cluster, Config, Service
-from flota.v1.reverse_proxy import LATCH, MIDDLEWARES, PURPOSE, place_of
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig

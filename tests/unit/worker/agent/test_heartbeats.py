@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from flota.base.background import TaskGroup, cancel
-from flota.base.tcp_connections import Measurements
+from flota.base.traffic.tcp_connections import Measurements
 from flota.manager.dispatcher.outbox import fragments
 from flota.rpc.errors import DeadlineExceeded
 from flota.v1.dispatcher_pb2 import AssignmentChange, AssignmentsMessage, HeartbeatResponse

@@ -67,7 +67,7 @@ def test_no_python_module_is_imported_from_the_container(root: Path) -> None:
     there = root / library.relative_to("/")
     there.mkdir(parents=True)
     (there / "colorsys.py").write_text("print('loaded')")
-    code = f"from flota.worker.chroot import enter; enter({str(root)!r}); import colorsys"
+    code = f"from flota.worker.files.chroot import enter; enter({str(root)!r}); import colorsys"
     done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
     assert "loaded" not in done.stdout
     assert "No module named 'colorsys'" in done.stderr

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.base.package_files import describe
+from flota.integrations.package_files import describe
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.upgrades_pb2 import (
     BeginUpgradeRequest,

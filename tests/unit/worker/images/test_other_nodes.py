@@ -13,11 +13,11 @@ from random import Random
 import pytest
 
 from flota.manager.dispatcher.images.holders import MAX_HOLDERS, ImageHolders
+from flota.model.image_references import ImageReference
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.channels import peer_channel
 from flota.rpc.errors import PermissionDenied, ResourceExhausted, Unavailable
 from flota.v1.auth_pb2 import CALLER_WORKER
-from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import (
     GetImageHoldersResponse,
     HeldImage,

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
 from flota.worker.images.reachability import Reachability
 from tests.simulation import virtual_time
 

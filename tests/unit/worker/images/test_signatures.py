@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from flota.v1.image_references import ImageReference
+from flota.model.image_references import ImageReference
 from flota.worker.images import signatures
 from flota.worker.images.errors import BadImage
 from tests.unit.worker.images.making import MANIFEST

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from flota.base.background import cancel
-from flota.base.line_sharing import WindowRule
-from flota.base.tcp_connections import Measurements, connections_to, measure
+from flota.base.traffic.line_sharing import WindowRule
+from flota.base.traffic.tcp_connections import Measurements, connections_to, measure
 from flota.rpc import connecting
 from flota.rpc.errors import Unavailable
 from flota.v1.images_pb2 import GetImageHoldersResponse, LayerPart

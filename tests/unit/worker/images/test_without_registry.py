@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
+from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
 from flota.specs.image_ownership import pull_receipt
-from flota.v1.image_references import ImageReference
 from flota.worker.images import sources
 from flota.worker.images.errors import PullRefused
 from flota.worker.images.index import Index

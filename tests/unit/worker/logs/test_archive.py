@@ -12,11 +12,11 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
+from flota.model.task_states import RELEASE_SLOT, RUN_SLOTS
 from flota.specs.ownership import STACK
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.logs_pb2 import LogOptions, LogSelector, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.task_states import RELEASE_SLOT, RUN_SLOTS
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.logs import archive as archive_module
 from flota.worker.logs import chain, merging

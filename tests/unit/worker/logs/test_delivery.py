@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client import REGISTRY
 
-from flota.base import bulk_traffic
 from flota.base.conditions import Conditions
+from flota.base.traffic import bulk_traffic
 from flota.v1.logs_pb2 import LogCollector
 from flota.worker.logs import chain
 from flota.worker.logs.shipping import problems, shipper

@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from flota.base.tcp_connections import Measurements
-from flota.v1.log_drivers import Address
+from flota.base.traffic.tcp_connections import Measurements
+from flota.model.log_drivers import Address
 from flota.worker.logs.shipping import transports
 from tests.cluster.images.authority import Authority
 from tests.simulation.scenes import on_virtual_time

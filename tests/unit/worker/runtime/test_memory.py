@@ -10,9 +10,9 @@ import pytest
 from flota.specs.node_memory import system_reserve
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount, NodePressure
-from flota.worker import memory
 from flota.worker.agent.node_pressure import Gauge
-from flota.worker.memory import MemoryGuard
+from flota.worker.host import memory
+from flota.worker.host.memory import MemoryGuard
 from flota.worker.runtime.memory_groups import MemoryGroups, Shortage
 from tests.unit.worker.runtime.bundles import MACHINE
 

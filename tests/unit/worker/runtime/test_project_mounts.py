@@ -3,8 +3,8 @@
 import os
 from types import SimpleNamespace
 
+from flota.model.volumes.volume_labels import SUBFOLDERS
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_labels import SUBFOLDERS
 from flota.worker.runtime.project_mounts import has_writes, prepare_data_folder
 from flota.worker.runtime.rootfs import container_paths
 

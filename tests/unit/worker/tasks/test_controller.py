@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from flota.base import conditions
+from flota.model.ids import container_id
 from flota.overlay import BadAddress, UnknownNetwork
 from flota.rpc.errors import Unavailable
-from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, PortConfig, RestartPolicy, TaskState, TaskStatus

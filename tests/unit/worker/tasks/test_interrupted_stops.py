@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from flota.v1.task_states import short_name
+from flota.model.task_states import short_name
 from flota.v1.types_pb2 import RestartPolicy
 from flota.worker.runtime.container import ContainerState, Exit, Phase, Running
 from flota.worker.runtime.processes import Completed

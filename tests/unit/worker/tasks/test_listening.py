@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from flota.v1.listening_ports import LONG_TIMEOUT, SHORT_TIMEOUT, UDP
+from flota.model.networks.listening_ports import LONG_TIMEOUT, SHORT_TIMEOUT, UDP
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import HealthConfig, Mount, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase

@@ -4,11 +4,11 @@ from collections.abc import Mapping
 
 import pytest
 
+from flota.model.ids import container_id
 from flota.specs.rules.templates import FIELDS, check_template
 from flota.specs.services.task_templates import template_data
 from flota.templates import Strings
 from flota.v1.dispatcher_pb2 import AssignmentChange
-from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Config, Secret, Task
 from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount
 from flota.worker.images.config import ImageConfig

@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
+from flota.model.error_reasons import Reason
+from flota.model.ids import container_id
 from flota.specs.status_phrases import AWAITS_HEALTH, LEASE_KILL_ERROR
-from flota.v1.error_reasons import Reason
-from flota.v1.ids import container_id
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, ContainerStatus, TaskStatus
 from flota.worker.images.config import ImageConfig

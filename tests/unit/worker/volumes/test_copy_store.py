@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.v1.types_pb2 import Mount
-from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundRequest
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,

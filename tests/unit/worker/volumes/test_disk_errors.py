@@ -6,8 +6,8 @@ import os
 
 import pytest
 
-from flota.base import file_systems
 from flota.base.background import cancel
+from flota.base.files import file_systems
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.objects_pb2 import VolumeSwap
 from flota.v1.types_pb2 import Driver, WriteFailure

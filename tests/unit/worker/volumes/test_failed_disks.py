@@ -6,7 +6,7 @@ from itertools import chain, repeat
 
 import pytest
 
-from flota.base import file_systems
+from flota.base.files import file_systems
 from flota.v1.types_pb2 import Mount
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.store import Volume, Volumes

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 from cryptography import x509
 
-from flota.manager.controllers.acme.certificate_info import Facts, read
+from flota.manager.certificates.certificate_info import Facts, read
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.operations import Operations
 from flota.manager.store import LocalProposer, Store

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from flota.manager.controllers.acme.certificate_info import Facts, read
+from flota.manager.certificates.certificate_info import Facts, read
 from flota.manager.controllers.acme.plan import CertificatePlan, Failure, hosts_of, next_check, plan, time_in_window
 from flota.rpc.errors import InvalidArgument
 from flota.v1.objects_pb2 import Service

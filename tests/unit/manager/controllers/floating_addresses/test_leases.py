@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flota.manager.controllers.floating_addresses.leases import Grants, successors
-from flota.v1.floating_addresses import LEASE, MARGIN, PERIOD
+from flota.model.networks.floating_addresses import LEASE, MARGIN, PERIOD
 from flota.v1.objects_pb2 import FloatingAddress
-from flota.worker.floating_addresses import Leases
+from flota.worker.cluster.floating_addresses import Leases
 
 A, B, V6 = "10.0.0.9/24", "10.0.0.10/24", "fd00::9/64"
 FIT = {"n1": ["10.0.0.0/24"], "n2": ["10.0.0.0/24"], "n3": ["10.0.0.0/24", "fd00::/64"]}

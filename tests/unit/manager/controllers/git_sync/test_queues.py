@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from flota.base.background import cancel
-from flota.base.git import GitError
+from flota.integrations.git import GitError
 from flota.manager.controllers.git_sync.builders import Builders, choose, limits_on
 from flota.manager.controllers.git_sync.repository import Repositories, queue_of
 from flota.manager.controllers.git_sync.working_trees import WorkingTrees
 from flota.manager.dispatcher.images.access import ImageAccess
+from flota.manager.eligibility.nodes import NodeInfo
 from flota.manager.memory_usage import MemoryUsage
-from flota.manager.scheduler.nodes import NodeInfo
 from flota.rpc.auth.callers import Caller
 from flota.specs.git_sync import Preparation, state_of
 from flota.v1.auth_pb2 import Caller as Kind

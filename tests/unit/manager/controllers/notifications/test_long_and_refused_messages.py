@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import apprise
 import pytest
 
+from flota.manager.alerts.conditions import Condition
+from flota.manager.alerts.decide import decide
 from flota.manager.controllers.notifications import delivery, outbox, sender
-from flota.manager.controllers.notifications.conditions import Condition
-from flota.manager.controllers.notifications.decide import decide
 from flota.manager.controllers.notifications.limits import fitted
 from flota.manager.controllers.notifications.shortening import shortened, size_of
 from flota.manager.problems.model import CRITICAL, WARNING, View

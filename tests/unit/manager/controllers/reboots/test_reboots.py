@@ -5,10 +5,11 @@ from dataclasses import replace
 import pytest
 
 from flota.manager.availability import is_flapping
-from flota.manager.controllers.reboots import checks, steps
-from flota.manager.controllers.reboots.checks import Facts
+from flota.manager.controllers.reboots import steps
 from flota.manager.controllers.reboots.steps import Action, Situation
 from flota.manager.dispatcher.node_writer import StatusChange, _move
+from flota.manager.findings.reboots import checks
+from flota.manager.findings.reboots.checks import Facts
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store
 from flota.rpc.auth.callers import Caller

@@ -6,12 +6,12 @@ import copy
 import pytest
 
 from flota.base.background import cancel
-from flota.base.restic.repository import CHECK_FAILED
+from flota.integrations.restic.repository import CHECK_FAILED
+from flota.manager.homes.placement.homes import bindings
 from flota.manager.operations.backup_targets import find_target
 from flota.manager.volumes.backups import loop, statuses
 from flota.manager.volumes.backups.finder import Finder
 from flota.manager.volumes.backups.series import planned
-from flota.manager.volumes.placement.homes import bindings
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.ownership import SHARED, STACK

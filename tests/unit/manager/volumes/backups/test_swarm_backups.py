@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.base.restic import program
+from flota.integrations.restic import program
 from flota.manager.volumes.backups import images
 from flota.manager.volumes.backups.jobs import BackupJobs, Cause
 from flota.manager.volumes.backups.series import on_request

@@ -5,8 +5,8 @@ from random import Random
 
 from flota.manager.volumes.handover.groups import group_of, groups_on
 from flota.manager.volumes.moves import decide, writes
+from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.objects_pb2 import Task, VolumeMove
-from flota.v1.volume_moves import MOVE_SERIALS
 from tests.unit.manager.volumes.objects import (
     ARRIVED,
     ASSIGNED,

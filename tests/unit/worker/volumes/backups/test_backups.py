@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from flota.base.restic.access import ResticError
-from flota.base.restic.program import reason
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.program import reason
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from flota.specs.volumes.free_space import Size
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, RestoreSnapshotRequest, SaveVolumeRequest

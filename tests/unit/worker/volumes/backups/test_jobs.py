@@ -9,15 +9,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.base.restic import program
-from flota.base.restic.access import ResticError
+from flota.integrations.restic import program
+from flota.integrations.restic.access import ResticError
 from flota.manager.clock import SystemClock
+from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.v1 import types_pb2
 from flota.v1.backups_pb2 import BackupRepository, ForgetSnapshotsRequest, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Driver, Mount
-from flota.v1.volume_labels import ANONYMOUS
 from flota.worker.runtime import mounts, processes
 from flota.worker.runtime.processes import Completed
 from flota.worker.volumes import driver_mounts, histories

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from flota.v1.volume_moves import MOVE_SERIALS
+from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.worker.volumes.transfer import fallback, incoming, journal
 
 

@@ -1,0 +1,1 @@
+"""Durable and complete file I/O, and facts about file systems."""

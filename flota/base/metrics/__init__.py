@@ -1,0 +1,1 @@
+"""Creates and serves Prometheus metrics."""

@@ -1,0 +1,1 @@
+"""Child processes, and the memory and priority of flota's own processes."""

@@ -1,0 +1,1 @@
+"""Measures TCP connections, and makes bulk data yield to other traffic."""

@@ -1,0 +1,1 @@
+"""flota.integrations: what several processes know about restic, git, Debian's packages and a take-over from Docker."""

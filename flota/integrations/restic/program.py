@@ -1,0 +1,173 @@
+"""Runs one restic command with a timeout. restic never outlives its caller, and gets time to remove its lock.
+
+On a slow line, the connections of restic and its ssh yield to heartbeats and lease renewals.
+"""
+
+import asyncio
+import errno
+import json
+import os
+import shutil
+import signal
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+from flota.base.background import cancel, to_the_end
+from flota.base.files.complete_io import DISK_ERRORS
+from flota.base.processes.memory_budgets import PROGRAMS
+from flota.base.processes.programs import DEVNULL, PIPE, Child
+from flota.base.traffic.program_traffic import ProgramTraffic
+from flota.integrations.restic.access import MAX_REASON, ResticError
+
+# SIGINT is the only signal after which restic 0.14 removes its lock.
+_WRAPPER = ("setpriv", "--pdeathsig", "INT")
+# Only a command with a timeout of at least this many seconds gets a low priority. restic needs seconds of CPU time to
+# derive its key, which at a low priority could exceed a short timeout on a busy node.
+_LOW_PRIORITY_FROM = 600.0
+_MAX_ERRORS = 16 << 10
+_PROGRESS = ("total_files", "files_done", "bytes_done")
+# An upload of this many bytes over a slow line is progress. Keepalives and renewals of the lock send far less.
+_UPLOAD_PROGRESS = 1 << 20
+_INCOMPLETE = 3
+_MAX_UNREADABLE = 5
+
+
+class Incomplete(ResticError):
+    """restic created a snapshot that lacks some files. `summary` is its last line of output.
+
+    `unreadable` has the first paths at which the disk has failed, as restic names them.
+    """
+
+    def __init__(self, why: str, summary: bytes, unreadable: Sequence[str] = ()) -> None:
+        super().__init__(why)
+        self.summary, self.unreadable = summary, unreadable
+
+
+class UnreadableSource(ResticError):
+    """A backup has failed because the disk could not read `paths`, which are relative to its directory."""
+
+    def __init__(self, paths: Sequence[str]) -> None:
+        super().__init__(f"{paths[0][:200]!r} cannot be read: {os.strerror(errno.EIO)}")
+        self.paths = paths
+
+
+async def run(
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    *,
+    timeout: float,  # noqa: ASYNC109 - progress extends it
+    cwd: Path | None = None,
+    stdin: int = DEVNULL,
+    stdout: int = PIPE,
+) -> bytes:
+    """Run restic and return its last line of output. Progress resets the `timeout`. Raises ResticError."""
+    if shutil.which(command[0]) is None:
+        raise ResticError(f"{command[0]} is not installed: apt-get install {command[0]}")
+    priority = ("nice", "-n", "10") if timeout >= _LOW_PRIORITY_FROM else ()
+    try:
+        child = Child(
+            [*_WRAPPER, *priority, *command], stdin=stdin, stdout=stdout, stderr=PIPE, cwd=cwd,
+            # Near GOMEMLIMIT, Go collects garbage instead of doubling its heap.
+            env={"GOMEMLIMIT": str(PROGRAMS.limit() // 2), **environment, "RESTIC_PROGRESS_FPS": "0.2"},
+        )  # fmt: skip
+    except OSError as error:
+        raise ResticError(f"{command[0]} cannot be started: {error}") from None
+    errors = bytearray()
+    unreadable: list[str] = []
+    reading = asyncio.create_task(_read_errors(child, errors, unreadable), name="restic's errors")
+    try:
+        async with asyncio.timeout(timeout) as limit:
+            extend = partial(_extend, limit, timeout)
+            pacing = asyncio.create_task(_pace_uploads(child, extend), name="restic's uploads")
+            try:
+                last = await _last_line(child, extend)
+                status = await child.wait()
+            finally:
+                await cancel(pacing)
+            await asyncio.wait([reading])
+    except TimeoutError:
+        raise ResticError(f"no progress for {timeout:g} s: {reason(errors) or 'the target does not answer'}") from None
+    finally:
+        await to_the_end(_stop(child, reading))
+    if status == _INCOMPLETE:
+        raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:MAX_REASON], last, unreadable)
+    if status == -signal.SIGKILL:
+        raise ResticError(PROGRAMS.explain_kill(command[0]))
+    if status:
+        raise ResticError(reason(errors) or f"{command[0]} ended with status {status}")
+    return last
+
+
+async def _read_errors(child: Child, tail: bytearray, unreadable: list[str]) -> None:
+    """Keep the end of standard error, and the paths with disk errors, which many vanished files would push out."""
+    unfinished = b""
+    while chunk := await child.stderr.read():
+        tail += chunk
+        del tail[:-_MAX_ERRORS]
+        *lines, unfinished = (unfinished[-_MAX_ERRORS:] + chunk).split(b"\n")
+        for path in filter(None, map(_unreadable_path, lines)):
+            if len(unreadable) < _MAX_UNREADABLE and path not in unreadable:
+                unreadable.append(path)
+
+
+def _unreadable_path(line: bytes) -> str:
+    """Return the path if the line reports a disk error. restic gives the error's number, and from 0.17 on its text."""
+    try:
+        report = json.loads(line)
+        error, path = report["error"], report["item"]
+        text = error.get("message", "").lower()
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return ""
+    is_of_disk = any(error.get("Err") == number or text.endswith(os.strerror(number).lower()) for number in DISK_ERRORS)
+    return str(path) if is_of_disk else ""
+
+
+def _extend(limit: asyncio.Timeout, seconds: float) -> None:
+    if not limit.expired():
+        limit.reschedule(asyncio.get_running_loop().time() + seconds)
+
+
+async def _pace_uploads(child: Child, on_progress: Callable[[], None]) -> None:
+    """Make restic's connections yield, and report the progress of slow uploads.
+
+    restic counts the bytes that it has read. That count stands still while it uploads several packs of 16 MiB.
+    """
+    traffic = ProgramTraffic(child.pid)
+    uploaded = 0
+    while True:
+        await asyncio.sleep(traffic.POLL_INTERVAL)
+        uploaded += await asyncio.to_thread(traffic.poll)
+        if uploaded >= _UPLOAD_PROGRESS:
+            uploaded = 0
+            on_progress()
+
+
+async def _last_line(child: Child, on_progress: Callable[[], None]) -> bytes:
+    last, progress = b"", None
+    while line := await child.stdout.readline():
+        if line.startswith(b'{"message_type":"status"'):
+            status = json.loads(line)
+            if progress != (progress := [status.get(key) for key in _PROGRESS]):
+                on_progress()
+        elif line.strip():
+            last = line
+    return last
+
+
+async def _stop(child: Child, reading: "asyncio.Task[None]") -> None:
+    # Keep reading standard error while restic removes its lock, so that a full pipe cannot block it.
+    await child.stop(signal.SIGINT)
+    await cancel(reading)
+    await child.aclose()
+
+
+def reason(errors: bytes | bytearray) -> str:
+    """Return the most informative line of restic's errors: an ssh, file, fatal or lock error, or else the last line."""
+    lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
+    # After an error with a file, the fatal line of a restore only counts the errors.
+    for prefix in ("subprocess ssh: ", "ignoring error for ", "Fatal: ", "unable to create lock", ""):
+        if found := [line for line in lines if line.startswith(prefix)]:
+            line = found[-1].removeprefix("subprocess ").removeprefix("ignoring error for ")
+            return line.removeprefix("Fatal: ")[:MAX_REASON]
+    return ""

@@ -1,0 +1,1 @@
+"""Addresses, ports and the options of networks, on which managers and nodes must agree."""

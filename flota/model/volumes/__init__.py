@@ -1,0 +1,1 @@
+"""The labels, use and moves of volumes, on which managers, nodes and clients must agree."""

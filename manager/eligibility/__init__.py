@@ -1,0 +1,1 @@
+"""Answers whether a task may run on a node. The scheduler then chooses among those nodes. Pure."""

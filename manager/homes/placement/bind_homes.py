@@ -1,0 +1,165 @@
+"""Keeps the only writer of a bind mount on the node that has its files. Pure.
+
+That node is the bind source's home. flota cannot tell a local directory from shared storage, so a task that has to
+leave its home goes only to a node on which the source exists. tracking/bind_tracker.py stores the homes and asks the
+nodes. See docs/reference/volumes.md.
+"""
+
+import copy
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+
+from flota.manager.availability import availability, awaits_reboot
+from flota.manager.eligibility.demand import Binding
+from flota.manager.store import ReadTables
+from flota.model.task_states import is_release, is_replica, is_wanted, template_slot
+from flota.specs.constraints import placement_selects
+from flota.specs.node_names import node_name
+from flota.specs.ownership import STACK
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.task_templates import expand, has_former_slice
+from flota.specs.sort_keys import slot_order
+from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes, placing_binds
+from flota.v1.objects_pb2 import BindHome, Node, Service, Task
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+
+
+def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
+    """Return the homes of the bind sources that the task's slot writes exclusively or would create.
+
+    Some of these homes may not be stored yet.
+    """
+    mounts = placing_binds(task.spec.container.mounts)
+    if not mounts or (service := tables.services.get(task.service_id)) is None:
+        return []
+    paths = dict.fromkeys(expand(one.source, task, None) for one in mounts if is_only_writer(service.spec, one))
+    homes = {path: _home(path, task, service, tables) for path in paths}
+    for mount in mounts if has_one_replica(service.spec) else ():
+        if mount.bind_create_source and homes.get(path := expand(mount.source, task, None)) is None:
+            homes[path] = _home_in_stack(path, task, service, tables)
+    return [home for home in homes.values() if home is not None]
+
+
+def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
+    """Return the path's newest home among the stack's services, including this service under an earlier name.
+
+    Sharing the home prevents an empty directory from being created on a second node. That directory would be mistaken
+    for shared storage, and a drain could move the writer there.
+    """
+    if not (stack := service.spec.annotations.labels.get(STACK)):
+        return None
+    homes = (one for one in tables.bind_homes if one.path == path and one.service.startswith(f"{stack}_"))
+    allowed = (one for one in homes if (node := tables.nodes.get(one.node_id)) is None or placement_selects(task, node))
+    return max(allowed, key=lambda one: one.meta.version.index, default=None)
+
+
+def stored_home(service_name: str, path: str, tables: ReadTables) -> BindHome | None:
+    return tables.bind_homes.get(_id_of(service_name, path))
+
+
+def _id_of(service_name: str, path: str) -> str:
+    return hashlib.sha256(f"{service_name} {path}".encode()).hexdigest()[:25]
+
+
+def paths_of(task: Task) -> set[str]:
+    """The bind sources in which the task may keep data."""
+    return {expand(mount.source, task, None) for mount in data_binds(task.spec.container.mounts)}
+
+
+def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
+    """Return the path's home: the node of the last task that ran with the path.
+
+    The stored home outlasts the task history, but may be out of date.
+    """
+    name = service.spec.annotations.name
+    stored = stored_home(name, path, tables)
+    # The first release command may have prepared the directory. Ignore its node if the service has volumes: the
+    # command's placement ignores volumes, and they take precedence.
+    follows_release = stored is None and not lasting_volumes(service.spec.task.container.mounts)
+
+    def counts(one: Task) -> bool:
+        is_writer = is_replica(one) or (follows_release and is_release(one))
+        if not is_writer or one.desired_state == TaskState.TASK_STATE_REMOVE or not _has_started(one):
+            return False
+        is_news = stored is None or _runs(one) or one.meta.created_index > stored.meta.version.index
+        return is_news and tables.nodes.get(one.node_id) is not None and path in paths_of(one)
+
+    slotless = Task(spec=task.spec, service_annotations=task.service_annotations, slice_ends=has_former_slice(task))
+    is_per_slot = path not in paths_of(slotless)
+    slot = service.id, template_slot(task)
+    tasks = tables.tasks.by("slot", slot) if is_per_slot else tables.tasks.by("service", service.id)
+    ran = list(filter(counts, tasks))
+    last = max(ran, key=lambda one: (_runs(one), slot_order(one), one.id), default=None)
+    # Keep the stored home while a task runs there: after a scale-down to one replica, newer replicas on other nodes may
+    # not have been stopped yet.
+    is_current = stored is not None and any(_runs(one) and one.node_id == stored.node_id for one in ran)
+    if last is None or is_current or (node := tables.nodes.get(last.node_id)) is None:
+        return stored
+    return BindHome(id=_id_of(name, path), service=name, path=path, node_id=node.id, hostname=node_name(node))
+
+
+def _runs(task: Task) -> bool:
+    return is_wanted(task) and task.status.state == TaskState.TASK_STATE_RUNNING
+
+
+def _has_started(task: Task) -> bool:
+    """Whether the task may have written data. A task with a health check can write before it is RUNNING."""
+    is_started = TaskState.TASK_STATE_STARTING <= task.status.state <= TaskState.TASK_STATE_COMPLETE
+    return is_started or task.HasField("running_since") or bool(task.status.container.pid)
+
+
+def left_homes(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> list[BindHome]:
+    """Return the task's bind homes if the task cannot run on them, else []. `volumes` are its volume bindings."""
+    homes = homes_of(task, tables)
+    node_ids = {home.node_id for home in homes}
+    if len(node_ids) != 1 or any(one.node_ids and node_ids.isdisjoint(one.node_ids) for one in volumes):
+        return homes
+    return [] if _keeps(task, tables.nodes.get(homes[0].node_id)) else homes
+
+
+def _keeps(task: Task, node: Node | None) -> bool:
+    if (
+        node is None
+        or node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
+        or not placement_selects(task, node)
+    ):
+        return False
+    return awaits_reboot(node) or not (node.status.state == NodeState.NODE_STATE_DOWN or node.description.shutting_down)
+
+
+def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> list[Node]:
+    """Return the nodes that could run the task, ignoring bind sources. With `volumes`, drained nodes count too."""
+    return [
+        node
+        for node in tables.nodes
+        if node.status.state == NodeState.NODE_STATE_READY
+        and (volumes or availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
+        and all(node.id in one.node_ids for one in volumes if one.node_ids)
+        and placement_selects(task, node)
+    ]
+
+
+def bindings(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> Iterator[Binding]:
+    """Yield the allowed nodes for each bind source that has a home."""
+    if not (left := left_homes(task, volumes, tables)):
+        yield from (Binding(home.path, (home.node_id,), (home.hostname,)) for home in homes_of(task, tables))
+    elif not task.node_id and tables.tasks.get(task.id) is not None:
+        # Other nodes are searched only for a stored task without a node. A dry run's task is not stored, so its sources
+        # are assumed to be shared storage.
+        found = task.bind_search.node_ids
+        obstacle = "no other available node has it" if task.HasField("bind_search") else "other nodes are being checked"
+        if found:
+            obstacle = "the other nodes that have it cannot take the task"
+        yield from (Binding(home.path, (home.node_id, *found), (home.hostname,), obstacle=obstacle) for home in left)
+
+
+def without_creation(task: Task, tables: ReadTables) -> Task:
+    """Return a copy of the task with `bind_create_source` off for each source that already has a home.
+
+    A node that checks this copy then reports such a source as missing if it does not exist there.
+    """
+    paths, checked = {home.path for home in homes_of(task, tables)}, copy.deepcopy(task)
+    for mount in checked.spec.container.mounts:
+        if expand(mount.source, task, None) in paths:
+            mount.bind_create_source = False
+    return checked

@@ -1,0 +1,426 @@
+"""Homes of local volumes. A home is the node on which a task must run to find the volume's data. Pure.
+
+The scheduler calls `bindings` before it chooses a node, and home_writes.py stores its choice. Until a volume has a
+home, a task is bound by its service's history and by the nodes that report the volume.
+
+See docs/reference/volumes.md.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from flota.manager.availability import availability
+from flota.manager.eligibility.demand import Binding, Demand
+from flota.manager.eligibility.eligibility import why_excluded
+from flota.manager.homes.placement import (
+    bind_homes,
+    bind_placement,
+    common_homes,
+    empty_starts,
+    external_volumes,
+    lost_volumes,
+    recovered_volumes,
+)
+from flota.manager.homes.placement.planned_targets import backup_targets
+from flota.manager.homes.states import forgotten_copies, lineages
+from flota.manager.store import ReadTables
+from flota.model.task_states import is_terminal
+from flota.model.volumes.volume_moves import is_moving
+from flota.specs.constraints import constraints_hold
+from flota.specs.node_names import node_name
+from flota.specs.services.task_templates import example_task, expand
+from flota.specs.sort_keys import slot_order
+from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, on_loss, written_alone
+from flota.v1.objects_pb2 import BackupSearch, Node, Service, Task, VolumeHome, VolumeMove
+from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
+
+
+def local_volumes(task: Task, tables: ReadTables) -> dict[str, Mount]:
+    """Return the task's volumes that are on its node's disk, by name.
+
+    Driver options may come from the nodes' reports.
+    """
+    found: dict[str, Mount] = {}
+    for mount in lasting_volumes(task.spec.container.mounts):
+        name = expand(mount.source, task, None)
+        if not mount.volume_driver.options and not lineages.has_options(name, tables):
+            found[name] = found[name] if name in found and mount.read_only else mount
+    return found
+
+
+def mounting(name: str, tasks: Iterable[Task]) -> list[Task]:
+    """Return the tasks that mount the volume."""
+    return [
+        task
+        for task in tasks
+        if any(expand(mount.source, task, None) == name for mount in lasting_volumes(task.spec.container.mounts))
+    ]
+
+
+def has_run(task: Task) -> bool:
+    """Whether the task's program is known to have been started."""
+    return task.status.state == TaskState.TASK_STATE_RUNNING or bool(task.status.container.container_id)
+
+
+def is_void(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether the home can be deleted: its node is ready but lacks the volume, which was removed or never created."""
+    return is_missing(home, tables) and not _is_insured(home, tables) and not _has_data(home)
+
+
+def _has_data(home: VolumeHome) -> bool:
+    """Whether the volume has had data, and `volume rm` cannot explain its absence.
+
+    With a lineage, the node's report shows a removal. Without one, the use by a service counts, as a node refuses to
+    remove a volume that a service references.
+    """
+    return home.HasField("lineage") or home.used_in_epoch == home.epoch > 0
+
+
+def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether a service relies on copies of the volume. An empty directory must then never replace it."""
+    has_copies = bool(home.copies) or home.HasField("promoted")
+    return has_copies and any(tables.services.by_name(writer) is not None for writer in home.writers)
+
+
+def is_missing(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether the home's node is ready but lacks the volume's data, and no report of the volume is expected."""
+    node = tables.nodes.get(home.node_id)
+    if node is None or node.status.state != NodeState.NODE_STATE_READY or lineages.has_volume(home, node):
+        return False
+    if home.move.phase == VolumeMove.PHASE_ARRIVED:
+        # The volume has just arrived, and the node has yet to report it.
+        return False
+    if _has_data(home) or _is_insured(home, tables):
+        return True
+    return all(is_terminal(one) and not has_run(one) for one in mounting(home.name, tables.tasks.by("node", node.id)))
+
+
+def own_home(name: str, service_name: str, tables: ReadTables) -> VolumeHome | None:
+    """Return the volume's home that lists the service as a writer, or None."""
+    return next((home for home in tables.volume_homes.by("name", name) if service_name in home.writers), None)
+
+
+def home_for(name: str, service: Service, tables: ReadTables) -> VolumeHome | None:
+    """Return the service's own home of the volume, or else the newest home of that name."""
+    homes = tables.volume_homes.by("name", name)
+    newest = max(homes, key=lambda home: (home.epoch, home.id), default=None)
+    return own_home(name, service.spec.annotations.name, tables) or newest
+
+
+def _writers(name: str, mount: Mount, service: Service, tables: ReadTables) -> list[str]:
+    """Return the names of the volume's sole-writer services: `service` if it is one, otherwise the others."""
+    if is_only_writer(service.spec, mount):
+        return [service.spec.annotations.name]
+    return [
+        other.spec.annotations.name
+        for other in tables.services.by("volume", name)
+        if other.id != service.id and name in _names_written_alone(other)
+    ]
+
+
+def _names_written_alone(service: Service) -> set[str]:
+    first = example_task(service, slot=1)
+    return {expand(mount.source, first, None) for mount in written_alone(service.spec)}
+
+
+def followed_volumes(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mount, list[str]]]:
+    """Yield (service, volume name, mount, writers) for each volume whose home node determines the task's placement.
+
+    Yields nothing for a task of a global service.
+    """
+    service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is None or is_global(service.spec):
+        return
+    # The service's current mount settings also apply to tasks of its earlier versions.
+    present = {(mount.source, mount.target): mount for mount in service.spec.task.container.mounts}
+    for name, mount in local_volumes(task, tables).items():
+        writers = _writers(name, mount, service, tables)
+        if writers or (mount.read_only and tables.volume_homes.by("name", name)):
+            yield service, name, present.get((mount.source, mount.target), mount), writers
+
+
+def follows_volumes(task: Task, tables: ReadTables) -> bool:
+    """Whether the task's mounts affect its placement, through a current or future home node or through a binding."""
+    return bool(task.spec.container.mounts) and (
+        any(followed_volumes(task, tables))
+        or any(external_bindings(task, tables))
+        or any(kept_from_global(task, tables))
+        or any(bind_homes.homes_of(task, tables))
+        or common_homes.is_linked(task, tables)
+        or bind_placement.is_restricted(task, tables)
+    )
+
+
+def kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
+    """Yield the volumes that a global service's task must not create if they are missing.
+
+    The service that writes to such a volume would mistake the new, empty directory for its lost data.
+    """
+    service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is None or not is_global(service.spec):
+        return
+    for name, mount in local_volumes(task, tables).items():
+        for home in tables.volume_homes.by("name", name):
+            rule = loss_rule(name, mount, service, list(home.writers), tables)
+            if home.node_id == task.node_id and is_irreplaceable(home, rule, tables):
+                yield name
+
+
+def external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
+    """The bindings of the task's volumes that never move: those with driver options, and recovered shared ones."""
+    service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is not None:
+        yield from recovered_volumes.bindings(task, service, tables)
+    if service is None or not (mounts := written_alone(service.spec)):
+        return
+    local = local_volumes(task, tables)
+    for mount in mounts:
+        name = expand(mount.source, task, None)
+        if name not in local and mounting(name, [task]):
+            yield from external_volumes.bindings(task, service, name, mount, last_run(name, service, tables), tables)
+
+
+def homes_of(task: Task, tables: ReadTables) -> list[VolumeHome]:
+    """Return the stored homes of the volumes that determine the task's placement."""
+    return [home for service, name, _, _ in followed_volumes(task, tables) if (home := home_for(name, service, tables))]
+
+
+def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
+    """Like `homes_of`, but without cache volumes, which may start empty on another node."""
+    return [
+        home
+        for service, name, mount, writers in followed_volumes(task, tables)
+        if loss_rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY
+        and (home := home_for(name, service, tables))
+    ]
+
+
+def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
+    """Return the home that a read-only task must move to, or None.
+
+    A task that was placed before the home existed may be on another node, where it sees no writes. The task moves only
+    if the home node can run it and it leaves no data of its own behind.
+    """
+    for service, name, mount, writers in followed_volumes(task, tables):
+        home = home_for(name, service, tables)
+        if home is None or home.node_id == task.node_id or not _has_data(home) or is_moving(home):
+            continue
+        if (
+            loss_rule(name, mount, service, writers, tables) in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
+            and all(one.read_only for one in local_volumes(task, tables).values())
+            and (node := tables.nodes.get(home.node_id))
+            and _may_take(task, node)
+            and not why_excluded(task, node, tables)
+            and all(home.node_id in binding.node_ids for binding in bindings(task, tables))
+        ):
+            return home
+    return None
+
+
+def last_run(name: str, service: Service, tables: ReadTables) -> Task | None:
+    """Return the service's most recent task that ran with the volume, on a node that still exists."""
+    # This runs for each pending task, so it must not expand the templates of the other pending tasks.
+    started = (task for task in tables.tasks.by("service", service.id) if task.node_id and has_run(task))
+    ran = [task for task in mounting(name, started) if tables.nodes.get(task.node_id) is not None]
+
+    def order(task: Task) -> tuple[bool, bool, tuple[int, int], str]:
+        is_wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE
+        return task.desired_state != TaskState.TASK_STATE_REMOVE, is_wanted, slot_order(task), task.id
+
+    return max(ran, key=order, default=None)
+
+
+def _places(name: str, service: Service, writers: list[str], tables: ReadTables) -> dict[str, str]:
+    """Id → hostname of the nodes that have the volume's data; empty if none has any."""
+    home = home_for(name, service, tables)
+    is_own = home is not None and service.spec.annotations.name in home.writers
+    if not is_own:
+        for writer in filter(None, map(tables.services.by_name, writers)):
+            if own_home(name, writer.spec.annotations.name, tables) is None and (
+                task := last_run(name, writer, tables)
+            ):
+                return _hostnames(filter(None, [tables.nodes.get(task.node_id)]))
+    if home is not None and (not is_missing(home, tables) or _is_insured(home, tables)):
+        return {home.node_id: home.hostname}
+    if holders := lineages.data_holders(name, tables) or tables.nodes.by("volume", name):
+        return _hostnames(holders)
+    # Fall back to the nodes of other services' tasks that are about to create the volume.
+    others = (task for other in tables.services.by("volume", name) for task in tables.tasks.by("service", other.id))
+    placed = (task.node_id for task in mounting(name, others) if task.node_id and not is_terminal(task))
+    return _hostnames(filter(None, map(tables.nodes.get, placed)))
+
+
+def _hostnames(nodes: Iterable[Node]) -> dict[str, str]:
+    return {node.id: node_name(node) for node in nodes}
+
+
+def _is_lost(name: str, node: Node | None, tables: ReadTables) -> bool:
+    """Whether the volume's node is lost.
+
+    False while the node is rebooting, or while a wanted task on the node mounts the volume.
+    """
+    if node is None:
+        return True
+    if node.status.state != NodeState.NODE_STATE_DOWN or node.description.shutting_down:
+        return False
+    users = mounting(name, tables.tasks.by("node", node.id))
+    return all(is_terminal(task) or task.desired_state > TaskState.TASK_STATE_COMPLETE for task in users)
+
+
+def _may_take(task: Task, node: Node | None) -> bool:
+    return (
+        node is not None
+        and node.status.state != NodeState.NODE_STATE_DOWN
+        and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+        and constraints_hold(task, node)
+    )
+
+
+def awaited_copies(task: Task, tables: ReadTables) -> Iterator[tuple[str, Mount, list[Node]]]:
+    """Yield each of the task's volumes that exists only as untracked copies, with the nodes that hold the copies."""
+    for service, name, mount, writers in followed_volumes(task, tables):
+        nodes = forgotten_copies.holders(name, mount, tables)
+        if nodes and loss_rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY:
+            yield name, mount, nodes
+
+
+def backup_searches(task: Task, tables: ReadTables) -> Iterator[tuple[str, str, BackupSearch | None]]:
+    """Yield (volume, target, result) for each backup search that blocks the task.
+
+    A pending search has the result None.
+    """
+    if not len(tables.backup_targets):
+        return
+    if task.node_id or tables.tasks.get(task.id) is None:
+        # No search is made for a task that has a node, or for a hypothetical task that is not stored.
+        return
+    results = {(one.volume, one.target): one for one in task.backup_searches}
+    for service, name, mount, writers in followed_volumes(task, tables):
+        if loss_rule(name, mount, service, writers, tables) == OnLoss.ON_LOSS_EMPTY or lineages.data_holders(
+            name, tables
+        ):
+            continue
+        if any(_has_data(home) or _is_insured(home, tables) for home in tables.volume_homes.by("name", name)):
+            continue
+        for target in backup_targets(name, task, service, tables):
+            if (search := results.get((name, target))) is None or search.error or search.HasField("time"):
+                yield name, target, search
+
+
+def new_home_node(name: str, task: Task, tables: ReadTables) -> Node | None:
+    """Return the node on which the task's lost volume should start anew."""
+    known: dict[str, dict[str, Mount]] = {}
+
+    def volumes_of(user: Task) -> dict[str, Mount]:
+        if user.id not in known:
+            known[user.id] = local_volumes(user, tables)
+        return known[user.id]
+
+    return empty_starts.node_for(name, task, volumes_of, tables)
+
+
+def node_for_restore(name: str, task: Task, tables: ReadTables) -> Node | None:
+    """Return the node on which a member's volume should be restored, if it has none. Other volumes have a default."""
+    has_node = any(tables.nodes.get(home.node_id) is not None for home in tables.volume_homes.by("name", name))
+    return new_home_node(name, task, tables) if not has_node and empty_starts.is_member(task, tables) else None
+
+
+def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
+    """Yield a `Wait` for each volume that blocks the task: its data is lost, or exists only as a copy or backup.
+
+    Pending and failed backup searches also block the task.
+    """
+
+    def empty_on(name: str) -> str:
+        node = new_home_node(name, task, tables)
+        return node_name(node) if node is not None else ""
+
+    copied = {name: nodes for name, _, nodes in awaited_copies(task, tables)}
+    yield from (lost_volumes.of_copies(name, nodes, empty_on(name)) for name, nodes in copied.items())
+    lost: dict[str, tuple[VolumeHome, Service]] = {}
+    for service, name, mount, writers in followed_volumes(task, tables):
+        home, rule = home_for(name, service, tables), loss_rule(name, mount, service, writers, tables)
+        if home is None or rule == OnLoss.ON_LOSS_EMPTY:
+            continue
+        is_removed = tables.nodes.get(home.node_id) is None and rule != OnLoss.ON_LOSS_UNSPECIFIED
+        if (is_removed and home.node_id in _places(name, service, writers, tables)) or _is_gone(home, rule, tables):
+            lost[name] = home, service
+    for name, (home, service) in lost.items():
+        targets = {one: backup_targets(one, task, service, tables) for one in local_volumes(task, tables)}
+        sets = {target: {one for one in targets if target in targets[one]} for target in targets[name]}
+        # `backup restore --set` is refused while any volume of the backup set exists, so suggest it only if all are
+        # lost.
+        is_set_lost = {target: len(names) > 1 and names <= lost.keys() for target, names in sets.items()}
+        yield lost_volumes.of_home(home, is_set_lost, empty_on(name), tables)
+    # Do not suggest a backup for a volume that has a copy, because the copy is probably newer.
+    for name, target, search in backup_searches(task, tables):
+        if name not in copied:
+            yield lost_volumes.of_search(name, target, search, empty_on(name) if search is not None else "", tables)
+
+
+def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
+    """Return the allowed nodes for each volume and bind mount that binds the task."""
+    if not task.spec.container.mounts:
+        return ()
+    volumes = volume_bindings(task, tables)
+    return (*volumes, *bind_homes.bindings(task, volumes, tables)) or tuple(bind_placement.bindings(task, tables))
+
+
+def volume_bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
+    """Return the allowed nodes for each existing volume that binds the task."""
+    found = list(external_bindings(task, tables))
+    found += [Binding(wait.volume, (), wait.places, obstacle=wait.obstacle) for wait in waits(task, tables)]
+    for service, name, mount, writers in followed_volumes(task, tables):
+        places = _places(name, service, writers, tables)
+        rule = loss_rule(name, mount, service, writers, tables)
+        home = home_for(name, service, tables)
+        if home is not None and home.restore.active:
+            found.append(Binding(name, (), (home.hostname,), obstacle="it is being restored from a backup"))
+            continue
+        if home is not None and _is_gone(home, rule, tables):
+            continue
+        if rule == OnLoss.ON_LOSS_EMPTY:
+            places = {id: places[id] for id in places if _may_take(task, tables.nodes.get(id))}
+        elif rule == OnLoss.ON_LOSS_UNSPECIFIED:
+            places = {id: places[id] for id in places if not _is_lost(name, tables.nodes.get(id), tables)}
+        if places:
+            binding = Binding(name, tuple(sorted(places)), tuple(sorted(places.values())))
+            found.append(_with_move(binding, home_for(name, service, tables), tables))
+    return tuple(found)
+
+
+def is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
+    """Whether an empty directory must not replace the volume on its own node."""
+    return _is_insured(home, tables) or (_has_data(home) and rule in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY))
+
+
+def _is_gone(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
+    return is_irreplaceable(home, rule, tables) and is_missing(home, tables)
+
+
+def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) -> Binding:
+    if home is None or not is_moving(home):
+        return binding
+    target = tables.nodes.get(home.move.target_id)
+    hostname = (target.description.hostname if target is not None else "") or home.move.target_id
+    return replace(binding, moves_to=hostname, held=home.move.phase == VolumeMove.PHASE_STOPPING)
+
+
+def loss_rule(name: str, mount: Mount, service: Service, writers: list[str], tables: ReadTables) -> "OnLoss.ValueType":
+    """Return the on-loss rule. A service that is not in `writers` inherits their rule, unless its mount sets one."""
+    cluster = next(iter(tables.clusters), None)
+    mounts = [mount]
+    if service.spec.annotations.name not in writers and not (mount.volume_on_loss or mount.volume_node_affinity):
+        for writer in filter(None, map(tables.services.by_name, writers)):
+            first = example_task(writer, slot=1)
+            mounts += [one for one in written_alone(writer.spec) if expand(one.source, first, None) == name]
+    return on_loss(mounts[-1], cluster.spec if cluster is not None else None)
+
+
+def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
+    """Return `demand` with the task's bindings added. A volume's home overrides its `affinity=node` option."""
+    if not task.spec.container.mounts:
+        return demand
+    followed = {name for _, name, _, _ in followed_volumes(task, tables)}
+    others = tuple(name for name in demand.volumes if name not in followed)
+    return replace(demand, homes=bindings(task, tables), volumes=others)

@@ -1,0 +1,1 @@
+"""The subnets and addresses of networks. The allocator assigns them. Pure."""

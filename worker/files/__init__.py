@@ -1,0 +1,1 @@
+"""Handles the files of images, containers and volumes safely: archives, whiteouts and confinement."""

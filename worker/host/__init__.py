@@ -1,0 +1,1 @@
+"""The machine's kernel settings, memory and metrics."""
