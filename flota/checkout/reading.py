@@ -237,9 +237,9 @@ def _load(
     )
     with reading_through(lambda path: str(checkout.inside(path)), opened):
         try:
-            sources = [Source(path, read_text(path), prepare) for path in paths]
+            sources = [Source(path, read_text(path)) for path in paths]
             known = {**(defaults or {}), COMMIT: checkout.commit, **variables}
-            project = load(sources, folder, known, name=request.name, additions=additions)
+            project = load(sources, folder, known, name=request.name, additions=additions, prepare=prepare)
             answer.unset_variables.update(
                 {name: f"{os.path.relpath(at.file, checkout.top)}:{at.line}" for name, at in project.unset.items()}
             )

@@ -116,12 +116,14 @@ def load(
     with_variables: bool = True,
     building: bool = False,
     additions: Additions | None = None,
+    prepare: Callable[[Map], None] | None = None,
 ) -> Project:
     """Load, merge and finish. With `building`, services that have only `build` get an image name. Raises ComposeError.
 
     Without `with_variables`, variables are not substituted, and the tree is not finished, as their values are unknown.
+    `prepare` replaces `Source.prepare` for all files, also for those that are included or extended.
     """
-    loader = _Loader(with_variables)
+    loader = _Loader(with_variables, prepare)
     passed_over: list[str] = []
     disabled: dict[str, Map] = {}
     with collecting() as notes:
@@ -200,8 +202,9 @@ def read_filled(source: Source, environment: Mapping[str, str] | None) -> tuple[
 
 
 class _Loader:
-    def __init__(self, with_variables: bool) -> None:
+    def __init__(self, with_variables: bool, prepare: Callable[[Map], None] | None) -> None:
         self._with_variables = with_variables
+        self._prepare = prepare
         # Files that services extend, by path, name in errors, and identity of their variables.
         self._origins: dict[tuple[str, str, int], _Origin] = {}
         self._including: list[str] = []
@@ -222,6 +225,7 @@ class _Loader:
 
     def _file(self, source: Source, folder: str, environment: Mapping[str, str]) -> Map:
         """Read one file: substitute variables, validate, convert to the canonical form."""
+        source = replace(source, prepare=self._prepare or source.prepare)
         tree, unset = read_filled(source, environment if self._with_variables else None)
         for missing, place in unset.items():
             self.unset.setdefault(missing, place)

@@ -197,3 +197,12 @@ def test_the_effects_of_an_operators_variables_leave_out_values_of_the_environme
     files = {"compose.yml": WEB % "user: $WHO, working_dir: $DIR, environment: [PASSWORD]"}
     answer = read(files, secret=b"WHO=root\nDIR=/a\nPASSWORD=new", accepted=b"WHO=app\nDIR=/a\nPASSWORD=old")
     assert answer.effects.services["shop_web"].paths == ["task/container/user"]
+
+
+def test_an_operators_required_port_in_an_included_file_reaches_only_its_service(read):
+    files = {
+        "compose.yml": "include: [web.yml]\nservices: {proxy: {image: busybox}}",
+        "web.yml": WEB % "ports: ['${PORT:?}:80']",
+    }
+    answer = read(files, secret=b"PORT=8080", accepted=b"")
+    assert {name: list(effect.paths) for name, effect in answer.effects.services.items()} == {"shop_proxy": []}
