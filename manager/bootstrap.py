@@ -13,6 +13,7 @@ from flota.manager.ca.certificates import NODE_LIFE, Signer, create_request, cre
 from flota.manager.ca.external_root import given_root
 from flota.manager.ca.join import IssuedIdentity
 from flota.manager.store import Transaction
+from flota.model.command_lines import shell_words
 from flota.model.features import LEVEL
 from flota.model.ids import new_id
 from flota.model.networks.address_ranges import Range, parsed
@@ -156,7 +157,8 @@ def pool_warnings(init: InitRequest) -> list[str]:
         return []
     return [
         f"the address pool {found[0]} collides with {found[1]}, an address or route of this node: tasks cannot reach "
-        f"machines there. To fix it: flota swarm update --default-addr-pool {spare_range(ranges) or 'SUBNET'}"
+        "machines there. To fix it: "
+        f"flota swarm update --default-addr-pool {shell_words(spare_range(ranges) or 'SUBNET')}"
     ]
 
 

@@ -7,6 +7,7 @@ them off the networks on which other services reach them.
 import copy
 from collections.abc import Mapping
 
+from flota.model.command_lines import shell_words
 from flota.model.networks.network_options import HOST
 from flota.specs.findings import Finding, Severity
 from flota.stacks.model import Stack
@@ -35,7 +36,7 @@ def apply_additions(stack: Stack, existing: Mapping[str, Service]) -> list[Findi
         else:
             specs.append(spec)
             text = f"a service from before release 0.5.0 ignores {', '.join(stack.additions[name].keys)}"
-            remedy = f"to apply that, run `flota service rm {name}` and deploy again"
+            remedy = f"to apply that, run `flota service rm {shell_words(name)}` and deploy again"
             findings.append(Finding(text, Severity.NOTE, remedy=remedy, service=name))
     stack.services = specs
     stack.additions = {}

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
+from flota.model.command_lines import shell_words
 from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.specs.image_ownership import files_repository
 from flota.v1.following_pb2 import DeployedStorage
@@ -66,7 +67,7 @@ def how_to_fill(volume: str) -> str:
 
 def _how_to_create(volume: str) -> str:
     # A task waits for the node that has its volume, even if its constraints exclude that node.
-    return f"flota volume create {volume} (with --node if the service has constraints)"
+    return f"flota volume create {shell_words(volume)} (with --node if the service has constraints)"
 
 
 def _storage(mount: Mount) -> tuple[int, str, str]:
@@ -106,7 +107,7 @@ def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection
         )
     change = f"{old.target} changes from {old.source if old.type == Mount.TYPE_BIND else f'the volume {old.source}'} to"
     keep = f"to keep the former, {_how_to_keep(stack, old)}"
-    drop = f"to give up its data: flota service rm {service}"
+    drop = f"to give up its data: flota service rm {shell_words(service)}"
     if _folder(old) and _folder(old) == _folder(new):
         # The user did not edit this mount, so an existing volume does not imply consent. It may hold older data.
         return OrphanedData(f"{change} the volume {new.source}, because of the file's other mounts", f"{keep}; {drop}")

@@ -21,6 +21,7 @@ from flota.dashboard.problems import problems_of
 from flota.dashboard.remedies import node_removal_question
 from flota.dashboard.services import task_listing, unreachable_waits
 from flota.dashboard.view_models import NodeView
+from flota.model.command_lines import shell_words
 from flota.specs.errors import BadValue
 from flota.specs.findings import Severity, at_least
 from flota.specs.node_names import node_name
@@ -178,6 +179,6 @@ async def join(request: web.Request) -> web.StreamResponse:
     token = answer.tokens.manager if wanted == "manager" else answer.tokens.worker
 
     async def make() -> Mapping[str, Any]:
-        return {"role": wanted, "command": f"flota swarm join --token {token} {answer.addresses[0]}"}
+        return {"role": wanted, "command": f"flota swarm join --token {shell_words(token, answer.addresses[0])}"}
 
     return await show(request, "join.html", make)

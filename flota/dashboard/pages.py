@@ -36,6 +36,7 @@ from flota.dashboard.cluster import Watched
 from flota.dashboard.polled_state import web_page_of
 from flota.dashboard.usage_history import Figures
 from flota.dashboard.view_models import Views
+from flota.model.command_lines import shell_words
 from flota.specs.findings import grouped
 from flota.specs.wording import brief
 from flota.stacks.port_changes import condensed
@@ -120,6 +121,7 @@ def environment() -> jinja2.Environment:
     )
     made.globals["asset"] = lambda name: f"/assets/{assets[name].mark}/{name}"
     filters: dict[str, Callable[..., Any]] = {
+        "shell_words": shell_words,
         "short_id": short_id,
         "iso": lambda seconds: time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds)),
         "clock": lambda seconds: time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds)),

@@ -5,6 +5,7 @@ The leader decides which commands apply, and authorizes each action again.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -33,7 +34,11 @@ def remedies(problem: Problem, cluster: Watched, rights: Rights) -> list[Remedy]
     """Return the buttons for a problem, in the order of its fix."""
     buttons: list[Remedy] = []
     for line in problem.commands.lines:
-        command = line.split()[1:]
+        try:
+            command = shlex.split(line)[1:]
+        except ValueError:
+            # A leader of 0.10.0 does not quote its commands.
+            continue
         buttons += _for_viewers(command, cluster)
         if rights.change(problem.stack):
             buttons += _for_services(command, problem.name, cluster)

@@ -17,6 +17,7 @@ from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, session_of, show
 from flota.dashboard.problems import problems_of
 from flota.dashboard.rights import Rights
+from flota.model.command_lines import shell_words
 from flota.rpc.auth.rights import role_word
 from flota.specs.dashboard import ROLES, invitation_url
 from flota.specs.delegations import removal_effects
@@ -98,7 +99,7 @@ async def invite(request: web.Request) -> web.StreamResponse:
         return {
             "user": _row(answer.user),
             "url": invitation_url(request.app[CLUSTER].cluster, answer.secret),
-            "command": f"flota context add swarm {line}",
+            "command": f"flota context add swarm {shell_words(line)}",
         }
 
     return await show(request, "invited.html", make, live=False)

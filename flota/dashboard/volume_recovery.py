@@ -12,6 +12,7 @@ from flota.dashboard.actions import JOBS, Job, done, field_of
 from flota.dashboard.pages import CLUSTER, browser_session_of, require, session_of, show
 from flota.dashboard.uses import Uses
 from flota.dashboard.volumes import RECOVERY_JOB, find_backups, location_of
+from flota.model.command_lines import shell_words
 from flota.v1.backups_pb2 import RestoreVolumeRequest
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest, PromoteVolumeResponse
 
@@ -84,7 +85,7 @@ async def restore(request: web.Request) -> web.StreamResponse:
         for restored, kept in sorted(answer.kept.items()):
             job.say(f"The former data of {restored} is in volume {kept}")
         if answer.kept:
-            job.say(f"To undo this, run: flota volume backup restore --undo {min(answer.kept.values())}")
+            job.say(f"To undo this, run: flota volume backup restore --undo {shell_words(min(answer.kept.values()))}")
         if left := [other for other in answer.snapshot.other_volumes if other not in answer.others]:
             job.warn(f"This backup is consistent only with those of {', '.join(left)} that were taken with it")
         if answer.service_ids:

@@ -20,6 +20,7 @@ from flota.dashboard.resources import tabs
 from flota.dashboard.tones import status_with, tone_of
 from flota.dashboard.uses import Uses
 from flota.dashboard.volume_sizes import SIZES
+from flota.model.command_lines import shell_words
 from flota.specs.volumes.backup_status import remark, state, subject, time_taken
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupStatus
@@ -261,7 +262,9 @@ def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: W
     node = cluster.tables.nodes.get(node_id)
     if _is_lost(node_id, cluster):
         advice = (
-            f"To continue from a copy: flota volume promote {home.name}" if home is not None and home.copies else ""
+            f"To continue from a copy: flota volume promote {shell_words(home.name)}"
+            if home is not None and home.copies
+            else ""
         )
         return "busy", "node removed" if node is None else "node down", advice
     if volume.trouble:

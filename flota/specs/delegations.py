@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from flota.model.command_lines import shell_words
+
 if TYPE_CHECKING:
     from flota.v1.users_pb2 import RemoveUserResponse
 
@@ -21,8 +23,11 @@ def removal_effects(user: str, removal: RemoveUserResponse) -> Iterator[str]:
         if one.kind == WEBHOOK:
             yield f"the {described(one.kind, one.name)} is removed with its owner {user}"
         else:
-            yield f"the {described(one.kind, one.name)} stops until it has an owner: flota user transfer {user} USER"
+            yield (
+                f"the {described(one.kind, one.name)} stops until it has an owner: "
+                f"flota user transfer {shell_words(user)} USER"
+            )
     for name in removal.notifiers:
-        yield f"notifier {name}, which {user} added, keeps sending; to stop it: flota notify rm {name}"
+        yield f"notifier {name}, which {user} added, keeps sending; to stop it: flota notify rm {shell_words(name)}"
     for name in removal.tasks:
-        yield f"task {name}, which {user} started, keeps running; to stop it: flota task kill {name}"
+        yield f"task {name}, which {user} started, keeps running; to stop it: flota task kill {shell_words(name)}"

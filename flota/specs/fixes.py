@@ -1,6 +1,6 @@
 """Builds the fix of a problem: its text for people, and the commands in it for programs. Pure.
 
-    "start it; if it is gone: " + offer(f"flota node rm {name}")
+    "start it; if it is gone: " + offer(f"flota node rm {shell_words(name)}")
 
 The dashboard makes its buttons from the offered commands, so the text around them may change freely.
 """

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 
@@ -58,5 +59,6 @@ def shared_hostname(nodes: Sequence[Node]) -> Conflict:
     name = nodes[0].description.hostname
     return Conflict(
         f"the hostname {name} is ambiguous: nodes {', '.join(node.id for node in nodes)} have it",
-        f"if one machine has replaced the other: flota node replace {name}; else rename one, restart flota",
+        f"if one machine has replaced the other: flota node replace {shell_words(name)}; else rename one, "
+        "restart flota",
     )

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.model.command_lines import shell_words
 from flota.specs.enum_names import word
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.objects_pb2 import ScheduleStatus, Service
@@ -80,7 +81,7 @@ def schedule_warnings(service: Service) -> list[str]:
         why = "it is restarted whenever it ends; for a job, set the restart condition none or on-failure"
         return [f"flota does not follow the swarm-cronjob labels of {name}: {why}"]
     if service.HasField("schedule_status") and schedule_of(service) is None:
-        return [f"{name} has no schedule now; to start it: flota service run {name}"]
+        return [f"{name} has no schedule now; to start it: flota service run {shell_words(name)}"]
     schedule = schedule_of(service)
     if schedule is not None and _has_year_last(schedule.cron):
         return [

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Mapping, MutableMapping, Set
 
+from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
 from flota.specs.ownership import SHARED
 from flota.v1.specs_pb2 import ServiceSpec
@@ -42,4 +43,6 @@ def keep_sharing(labels: MutableMapping[str, str], stored: Mapping[str, str], de
 def kept_sharing(spec: ServiceSpec) -> Finding:
     """Return the finding for a service whose label `keep_sharing` has changed."""
     text = f"it stays shared with {spec.annotations.labels[SHARED]}, although the file does not say so"
-    return Finding(text, remedy=f"to end that: flota service update --label-rm {SHARED} {spec.annotations.name}")
+    return Finding(
+        text, remedy=f"to end that: flota service update --label-rm {SHARED} {shell_words(spec.annotations.name)}"
+    )

@@ -7,6 +7,7 @@ The leader observes the release's services (manager/controllers/stacks/verdict.p
 from enum import Enum
 from typing import TypeAlias
 
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix, offer
 from flota.v1.following_pb2 import FollowStatus
 from flota.v1.stack_pb2 import Release
@@ -84,17 +85,17 @@ def state_name(state: State) -> str:
 
 def way_back(stack: str) -> Fix:
     """Return the step that rolls an unfinished release back."""
-    return "to go back: " + offer(f"flota stack abort {stack}")
+    return "to go back: " + offer(f"flota stack abort {shell_words(stack)}")
 
 
 def sync_remedy(stack: str) -> Fix:
     """Return the end of a remedy that needs `stack sync`: what the command costs, and the command."""
-    return "which overwrites rollbacks and other changes by hand: " + offer(f"flota stack sync {stack}")
+    return "which overwrites rollbacks and other changes by hand: " + offer(f"flota stack sync {shell_words(stack)}")
 
 
 def ways_out(stack: str) -> list[Fix]:
     """Return the way on and the way back from a release whose update is paused."""
-    return ["to go on, which stops old tasks: " + offer(f"flota stack promote {stack}"), way_back(stack)]
+    return ["to go on, which stops old tasks: " + offer(f"flota stack promote {shell_words(stack)}"), way_back(stack)]
 
 
 def ways_out_of_failed_job(stack: str, *, is_followed: bool) -> list[Fix]:

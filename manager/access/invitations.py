@@ -9,6 +9,7 @@ import hashlib
 import hmac
 
 from flota.manager.clock import seconds, timestamp
+from flota.model.command_lines import shell_words
 from flota.rpc.auth.tokens import JoinToken, join_authority
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from flota.v1.objects_pb2 import Cluster
@@ -42,7 +43,9 @@ def redeem(cluster: Cluster, secret: str, now: float) -> User:
     for user in cluster.users.values():
         if hmac.compare_digest(user.invitation.secret_hash, wanted):
             if seconds(user.invitation.expires_at) <= now:
-                raise PermissionDenied(f"the invitation has expired: ask for another (flota user invite {user.name})")
+                raise PermissionDenied(
+                    f"the invitation has expired: ask for another (flota user invite {shell_words(user.name)})"
+                )
             user.ClearField("invitation")
             return user
     raise PermissionDenied("the invitation was used, withdrawn or has expired: ask for another (flota user invite)")

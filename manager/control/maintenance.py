@@ -11,6 +11,7 @@ from flota.manager.homes.placement import homes, maintenance
 from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.model.tasks import is_active
 from flota.manager.store import ReadTables, Transaction
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_one_off, is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.limits import MAX_TASKS
@@ -77,7 +78,7 @@ def _check_own_storage(service: Service, slot: str) -> None:
         return
     name = service.spec.annotations.name
     raise FailedPrecondition(
-        f"the replicas of service {name} share {mounts[0].source}: first run `flota service stop {name}`, "
+        f"the replicas of service {name} share {mounts[0].source}: first run `flota service stop {shell_words(name)}`, "
         f"or leave out .{slot} to run beside them"
     )
 
@@ -97,7 +98,7 @@ def _slot_number(tables: ReadTables, service: Service, slot: str) -> int:
     volumes = (expand(mount.source, example, None) for mount in written_alone(service.spec) if is_slot_storage(mount))
     has_volume = any(homes.own_home(volume, name, tables) is not None for volume in volumes)
     if not tables.tasks.by("slot", (service.id, number)) and not has_volume and number > max(replicas, 1):
-        raise NotFound(f"service {name} has no slot {number}: see flota service ps {name}")
+        raise NotFound(f"service {name} has no slot {number}: see flota service ps {shell_words(name)}")
     return number
 
 
@@ -108,7 +109,9 @@ def _node_of_global_slot(tables: ReadTables, service: Service, slot: str) -> Nod
     except NotFound:
         raise NotFound(f"no such node: {slot}; name a task of the global service {name} as {name}.NODE") from None
     if not tables.tasks.by("slot", (service.id, node.id)):
-        raise NotFound(f"service {name} has no task on node {node_name(node)}: see flota service ps {name}")
+        raise NotFound(
+            f"service {name} has no task on node {node_name(node)}: see flota service ps {shell_words(name)}"
+        )
     return node
 
 
@@ -121,9 +124,13 @@ def _node_of_slot(tables: ReadTables, service: Service, number: int) -> Node:
     bound = bound or [id for binding in homes.bindings(example, tables) for id in binding.node_ids]
     candidates = [id for id in used if id and (id in bound or not bound)] + bound
     if not candidates:
-        raise FailedPrecondition(f"task {name}.{number} has had no node yet: see flota service explain {name}")
+        raise FailedPrecondition(
+            f"task {name}.{number} has had no node yet: see flota service explain {shell_words(name)}"
+        )
     if (node := tables.nodes.get(candidates[0])) is None:
-        raise FailedPrecondition(f"the node of task {name}.{number} was removed: see flota service explain {name}")
+        raise FailedPrecondition(
+            f"the node of task {name}.{number} was removed: see flota service explain {shell_words(name)}"
+        )
     return node
 
 
@@ -136,7 +143,7 @@ def _check_node(tables: ReadTables, run: Task, node: Node) -> None:
         if home.restore.active or home.move.phase in (VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED):
             raise FailedPrecondition(f"volume {home.name} is being moved or restored: try again when that has finished")
     if not is_active(node):
-        remedy = f"flota node update --availability active {name}"
+        remedy = f"flota node update --availability active {shell_words(name)}"
         raise FailedPrecondition(f"node {name}, which has {storage}, takes no tasks: first run `{remedy}`")
 
 
@@ -149,7 +156,7 @@ def _check_other_runs(tables: ReadTables, run: Task) -> None:
         if is_same_slot or maintenance.conflicts(run, other, tables):
             raise FailedPrecondition(
                 f"{maintenance.storage_name(run, tables)} has one writer at a time: wait for the end of "
-                f"{name_of(other)}, or run `flota task kill {other.id}`"
+                f"{name_of(other)}, or run `flota task kill {shell_words(other.id)}`"
             )
 
 
@@ -159,10 +166,10 @@ def _check_writer(tables: ReadTables, run: Task, writer: Task, now: float) -> No
         return
     node = tables.nodes.get(writer.node_id)
     name, storage = name_of(writer, node), maintenance.storage_name(run, tables)
-    stop = f"first run `flota service stop {writer.service_annotations.name}`"
+    stop = f"first run `flota service stop {shell_words(writer.service_annotations.name)}`"
     if not maintenance.is_in_slot(run, writer):
         raise FailedPrecondition(f"{name} writes to {storage} too: {stop}")
     history = tables.tasks.by("slot", (run.service_id, maintenance.slot_of(run)))
     if classify(writer, node) in (Phase.READY, Phase.ON_TRIAL) and not is_expected_to_crash(writer, history, now):
-        exec_command = f"flota exec {name.removeprefix('task ')} COMMAND"
+        exec_command = f"flota exec {shell_words(name.removeprefix('task '))} COMMAND"
         raise FailedPrecondition(f"{name} is running and writes to {storage}: use `{exec_command}`, or {stop}")

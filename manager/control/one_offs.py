@@ -26,6 +26,7 @@ from flota.manager.orchestrator.model.tasks import is_node_ready, make_command, 
 from flota.manager.orchestrator.modes import one_offs
 from flota.manager.store import Transaction, tasks_of
 from flota.model import log_drivers
+from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
 from flota.model.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
@@ -71,7 +72,9 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     if request.detach and (request.tty or request.stdin):
         raise InvalidArgument("a detached task has neither a terminal nor input")
     if slot and not request.volumes:
-        raise InvalidArgument(f"a slot needs --volumes: add that, or use `flota exec {name}.{slot} COMMAND`")
+        raise InvalidArgument(
+            f"a slot needs --volumes: add that, or use `flota exec {shell_words(name)}.{shell_words(slot)} COMMAND`"
+        )
     if service.recovery_hold.reason:
         raise FailedPrecondition(f"service {name} waits for {service.recovery_hold.reason}")
     task = _new_task(tx, op, service, RUN_SLOTS, id, request.command, keeps_volumes=request.volumes)
@@ -162,7 +165,9 @@ def _new_task(
     slot = next((one for one in range(slots + 1, slots + 1 + MAX_AT_ONCE) if one not in taken), None)
     if slot is None:
         name = service.spec.annotations.name
-        raise ResourceExhausted(f"service {name} has {MAX_AT_ONCE} such tasks already: see flota service ps {name}")
+        raise ResourceExhausted(
+            f"service {name} has {MAX_AT_ONCE} such tasks already: see flota service ps {shell_words(name)}"
+        )
     why = f"{op.caller_in(tx).user or 'root'} asked for it"
     task = new_task(tx.cluster, service, slot, "", TaskState.TASK_STATE_COMPLETE, op.now(), op.rng, why)
     task.id = id
@@ -220,7 +225,7 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
     """
     name, tasks = service.spec.annotations.name, tx.tasks.by("service", service.id)
     has_slots = not is_job(service)
-    slot_command = f"`flota run --volumes {name}.{'NODE' if is_global(service.spec) else 'SLOT'} COMMAND`"
+    slot_command = f"`flota run --volumes {shell_words(name)}.{'NODE' if is_global(service.spec) else 'SLOT'} COMMAND`"
     for mount in lasting_volumes(task.spec.container.mounts):
         if ".Task.Slot" in mount.source:
             remedy = f"name one, as in {slot_command}" if has_slots else "use exec"
@@ -231,7 +236,7 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
             raise FailedPrecondition(f"volume {volume} has one writer at a time: wait for {other}")
         # A crashing service may have no running task right now, but its next task can start at any moment.
         if max_replicas(service.spec) and not is_idle(service):
-            remedy = f"first run `flota service stop {name}`"
+            remedy = f"first run `flota service stop {shell_words(name)}`"
             if has_slots:
                 remedy += f", or name a task that cannot start, as in {slot_command}"
             raise FailedPrecondition(f"volume {volume} has one writer at a time: {remedy}")

@@ -9,6 +9,7 @@ from flota.manager.findings.reboots import checks
 from flota.manager.findings.reboots.plan import plan_drain, plan_reboot
 from flota.manager.operations.lookup import find
 from flota.manager.store import Transaction
+from flota.model.command_lines import shell_words
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.findings import to_message
 from flota.specs.node_names import node_name
@@ -91,7 +92,7 @@ class RebootCalls(ControlBase):
                 name = node_name(failed)
                 return (
                     f"the reboot of {name} has failed ({failed.reboot.message}): bring it back, remove it, or run "
-                    f"flota node reboot --cancel {name}"
+                    f"flota node reboot --cancel {shell_words(name)}"
                 )
         return ""
 

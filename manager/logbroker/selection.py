@@ -1,6 +1,7 @@
 """Selects the tasks whose logs a subscriber wants. Pure."""
 
 from flota.manager.store import ReadTables
+from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
 from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -76,7 +77,9 @@ def _check_access(selector: LogSelector, tables: ReadTables) -> None:
         service = tables.services.get(service_id)
         if service is not None and not any(route.access_log for route in service.spec.routes):
             name = service.spec.annotations.name
-            raise FailedPrecondition(f"service {name} has no access log: flota service update --access-log {name}")
+            raise FailedPrecondition(
+                f"service {name} has no access log: flota service update --access-log {shell_words(name)}"
+            )
 
 
 class Selection:

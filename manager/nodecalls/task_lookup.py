@@ -5,6 +5,7 @@ flota/specs/services/task_names.py has the forms of names, and the order of pref
 
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import ReadTables
+from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
 from flota.model.task_states import is_ready, is_running, short_name, task_name
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
@@ -55,7 +56,7 @@ def ready_task(tables: ReadTables, wanted: str) -> Task:
     for task in match.tasks:
         if is_ready(task) and is_node_ready(tables.nodes.get(task.node_id)):
             return task
-    raise FailedPrecondition(f"service {wanted} has no ready task: see flota service ps {match.service}")
+    raise FailedPrecondition(f"service {wanted} has no ready task: see flota service ps {shell_words(match.service)}")
 
 
 def _resolve(tables: ReadTables, wanted: str) -> Match:

@@ -8,6 +8,7 @@ from flota.manager.access.permissions import check_stack, may_read_secret
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Store, Transaction
 from flota.manager.store.versions import secret_in_effect
+from flota.model.command_lines import shell_words
 from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from flota.specs.findings import Finding, Severity
 from flota.specs.git_sync import secrets_of
@@ -86,7 +87,7 @@ def sync(tx: Transaction, op: Operation, name: str) -> FollowedStack:
     """Request an immediate full deploy of the newest commit. Raises FailedPrecondition, NotFound, PermissionDenied."""
     stack = copy.deepcopy(_stored(tx, op, "SyncStack", name))
     if stack.status.suspended:
-        raise FailedPrecondition(f"stack {name} is suspended: run `flota stack resume {name}` first")
+        raise FailedPrecondition(f"stack {name} is suspended: run `flota stack resume {shell_words(name)}` first")
     _ask(stack)
     stack.status.outdated = True
     stack.status.applies_all = True

@@ -24,6 +24,7 @@ from flota.manager.store.references import (
 )
 from flota.manager.store.schema import KINDS
 from flota.manager.store.versions import secret_in_effect, secrets_for
+from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
 from flota.model.routes.reverse_proxy import CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.model.task_states import is_replica, is_wanted
@@ -97,7 +98,9 @@ def is_unused(tx: Transaction, secret: Secret, claims: Claims) -> bool:
 def check_unused(word: str, name: str, id: str, uses: Sequence[Use], claims: Claims, *, force: bool = False) -> None:
     """Raises FailedPrecondition if there are `uses`, or a service that is being stored refers to `id`."""
     if firm := [use for use in uses if not use.yields]:
-        advice = next((f"; to remove both: flota notify rm {use.name}" for use in firm if use.kind == NOTIFIER), "")
+        advice = next(
+            (f"; to remove both: flota notify rm {shell_words(use.name)}" for use in firm if use.kind == NOTIFIER), ""
+        )
         error = FailedPrecondition(f"{word} {name} is in use by {described(firm)}{advice}")
         if (word, name) == ("network", "ingress"):
             error.reason = Reason.INGRESS_IN_USE
@@ -107,7 +110,9 @@ def check_unused(word: str, name: str, id: str, uses: Sequence[Use], claims: Cla
     if claims.is_held(id):
         raise FailedPrecondition(f"{word} {name} is in use by a service that is being created or updated")
     if uses and not force:
-        advice = f"change what uses it first, or remove it anyway: flota {word} rm --force {name}"
+        advice = (
+            f"change what uses it first, or remove it anyway: flota {shell_words(word)} rm --force {shell_words(name)}"
+        )
         raise FailedPrecondition(f"{word} {name} is in use by {described(uses)}; {advice}")
 
 

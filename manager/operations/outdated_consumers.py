@@ -7,9 +7,11 @@ from flota.manager.operations.in_use import Use, holders_of, uses_of
 from flota.manager.store import Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
 from flota.manager.store.versions import current_version, family_of
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix
 from flota.specs.ownership import STACK
 from flota.specs.stack_releases import sync_remedy
+from flota.specs.syntax.pairs import join_fields
 from flota.specs.versions import (
     File,
     age_order,
@@ -75,14 +77,14 @@ def _stack_of(tx: Transaction, use: Use) -> str:
 def _deploy(tx: Transaction, stack: str) -> Fix | str:
     if tx.followed_stacks.by_name(stack) is not None:
         return "deploy the newest commit, " + sync_remedy(stack)
-    return f"deploy the file, which overwrites changes by hand: flota stack deploy -c FILE {stack}"
+    return f"deploy the file, which overwrites changes by hand: flota stack deploy -c FILE {shell_words(stack)}"
 
 
 def _fix(tx: Transaction, use: Use, version: File, current: File) -> Fix | str:
     old, new = full_name(version), full_name(current)
     if use.kind == "backup target" and (target := tx.backup_targets.by_name(use.name)) is not None:
         flag = "--password-secret" if target.password_secret == old else "--credentials-secret"
-        return f"flota backup target update {flag} {new} {use.name}"
+        return f"flota backup target update {flag} {shell_words(new, use.name)}"
     if use.kind != "service" or (service := tx.services.by_name(use.name)) is None:
         return f"remove {use.kind} {use.name}, and add it again"
     # No deploy takes an external name back to an older version.
@@ -93,6 +95,12 @@ def _fix(tx: Transaction, use: Use, version: File, current: File) -> Fix | str:
     for reference in getattr(service.spec.task.container, f"{kind}s"):
         if getattr(reference, f"{kind}_id") == version.id:
             file = reference.file
-            mount = f"source={new},target={file.name},uid={file.uid},gid={file.gid},mode={file.mode:04o}"
-            return f"flota service update --{kind}-add {mount} {use.name}"
-    return f"name {new} in the route: flota service update --route-add ROUTE {use.name}"
+            mount = [
+                f"source={new}",
+                f"target={file.name}",
+                f"uid={file.uid}",
+                f"gid={file.gid}",
+                f"mode={file.mode:04o}",
+            ]
+            return f"flota service update {shell_words(f'--{kind}-add', join_fields(mount), use.name)}"
+    return f"name {new} in the route: flota service update --route-add ROUTE {shell_words(use.name)}"

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from flota.manager.clock import timestamp
 from flota.manager.store import ReadTables, Transaction
+from flota.model.command_lines import shell_words
 from flota.rpc.errors import NotFound
 from flota.v1.objects_pb2 import Service, ServiceHistory, ServiceRevision
 from flota.v1.specs_pb2 import ServiceSpec
@@ -106,6 +107,6 @@ def rollback_warnings(tables: ReadTables, service: Service) -> list[str]:
         replicas = next(each.spec.replicated.replicas for each in earlier if each.number == number)
         is_smaller = not service.spec.stopped and replicas < service.spec.replicated.replicas
         cost = f", which scales down to {replicas} and stops ready tasks" * is_smaller
-        command = f"flota service rollback --to {number} {service.spec.annotations.name}"
+        command = f"flota service rollback --to {shell_words(number, service.spec.annotations.name)}"
         return [f"{warning}; for the version before{cost}: {command}"]
     return [f"{warning}; no earlier version is kept"]

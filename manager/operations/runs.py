@@ -8,6 +8,7 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation
 from flota.manager.store import ReadTables, Transaction
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_one_off, is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from flota.specs.cron import Cron, parse_cron, parse_zone
@@ -187,7 +188,7 @@ def refusal(tx: Transaction, op: Operation, service: Service) -> str:
     try:
         check_stack(op.caller_in(tx), stack_of(annotations), f"the service {annotations.name}")
     except PermissionDenied as error:
-        return f"{error}; to take the schedule over: flota service update --force {annotations.name}"
+        return f"{error}; to take the schedule over: flota service update --force {shell_words(annotations.name)}"
     return ""
 
 
@@ -215,11 +216,11 @@ def run_now(tx: Transaction, op: Operation, reference: str) -> Service:
     check_stack(op.caller_in(tx), stack_of(stored.spec.annotations), f"the service {name}")
     if not is_scheduled(stored):
         raise FailedPrecondition(
-            f"service {name} has no schedule; to run its tasks again: flota service restart {name}; "
-            f"to run a command once: flota run {name} COMMAND"
+            f"service {name} has no schedule; to run its tasks again: flota service restart {shell_words(name)}; "
+            f"to run a command once: flota run {shell_words(name)} COMMAND"
         )
     if stored.spec.stopped:
-        raise FailedPrecondition(f"service {name} is stopped; to start it: flota service start {name}")
+        raise FailedPrecondition(f"service {name} is stopped; to start it: flota service start {shell_words(name)}")
     if any(map(is_isolated, tx.clusters)):
         # The controller that would finish the run is suspended.
         raise FailedPrecondition("no scheduled job runs in a drill, or until `flota recover` has finished")

@@ -9,6 +9,7 @@ from ipaddress import IPv4Network, ip_interface, ip_network
 from flota.manager.operations.address_capacity import capacity, use_of
 from flota.manager.operations.rules import check_pools
 from flota.manager.store import Transaction
+from flota.model.command_lines import shell_words
 from flota.model.networks.address_ranges import Range, collapsed, parsed, ranges_of
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.networks.subnets import (
@@ -136,5 +137,6 @@ def _check_free_subnets(pools: Pools, count: int, taken: Sequence[Range]) -> Non
         spare = spare_range([*taken, *pools.ranges]) or "SUBNET"
         raise FailedPrecondition(
             f"{', '.join(map(str, pools.of_version(4)))} has no room for {count} more /{pools.length} beside the "
-            f"networks and the nodes' addresses and routes: try flota swarm update --default-addr-pool {spare}"
+            "networks and the nodes' addresses and routes: "
+            f"try flota swarm update --default-addr-pool {shell_words(spare)}"
         )

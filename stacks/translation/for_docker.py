@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from flota.model.command_lines import shell_words
 from flota.specs.syntax.units import parse_size
 from flota.stacks.translation.exporting import Exported
 from flota.stacks.translation.to_compose import Tree
@@ -57,7 +58,9 @@ def without_digests(exported: Exported, images: Collection[str]) -> None:
             if mount["type"] == "image" and mount["source"] in images:
                 mount["source"] = mount["source"].partition("@")[0]
     for name in sorted({image.partition("@")[0] for image in images}):
-        exported.warnings.append(f"no registry has confirmed image {name}: flota image save {name} | docker load")
+        exported.warnings.append(
+            f"no registry has confirmed image {name}: flota image save {shell_words(name)} | docker load"
+        )
 
 
 def for_swarm(exported: Exported) -> None:

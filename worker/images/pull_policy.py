@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 import structlog
 
+from flota.model.command_lines import shell_words
 from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError, ResourceExhausted
 from flota.specs.image_ownership import BUILT_FOR
@@ -246,7 +247,8 @@ class PullPolicy:
             return ""
         return (
             f"image {name.familiar} was built, loaded or tagged on this node, and registry {name.host} has another "
-            f"image of that name: the service runs this node's (for the registry's: flota image pull {name.familiar})"
+            "image of that name: the service runs this node's (for the registry's: "
+            f"flota image pull {shell_words(name.familiar)})"
         )
 
     async def _ask(self, name: ImageReference, limit: float, question: Callable[[], Awaitable[T]]) -> T:

@@ -21,6 +21,7 @@ from typing import Any
 
 from flota.base.files import file_versions
 from flota.base.processes import other_processes
+from flota.model.command_lines import shell_words
 from flota.worker.runtime import console_socket, exec, process_tree, processes
 from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError, NotStarted
 from flota.worker.runtime.exec import Command, Files, Size
@@ -84,7 +85,7 @@ class Program:
         """Reload the runtime binary if it has changed. On RuntimeUnavailable, the previous copy stays in use."""
         installed = shutil.which(self.name)
         if installed is None:
-            raise RuntimeUnavailable(f"{self.name} is not installed: apt-get install {self.name}")
+            raise RuntimeUnavailable(f"{self.name} is not installed: apt-get install {shell_words(self.name)}")
         if (found := file_versions.version(installed)) == self._file_version:
             return
         if not await self._use_copy(installed):

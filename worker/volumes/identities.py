@@ -16,6 +16,7 @@ from flota.base.files.complete_io import retried
 from flota.base.files.durable_files import write_durably
 from flota.base.files.format_versions import Unreadable, parse_message
 from flota.base.files.path_checks import is_symlink
+from flota.model.command_lines import shell_words
 from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.volumes.lineage import OLDER_THAN_COPY, difference, is_removed
 from flota.specs.volumes.states import is_before_copy
@@ -42,7 +43,7 @@ def refusal(name: str, fault: str) -> str:
     """Return the error message for using a volume with this fault."""
     return (
         f"the storage of volume {name} {fault}: mount the right one, "
-        f"or use it as it is with `flota volume create --accept --node {platform.node()} {name}` "
+        f"or use it as it is with `flota volume create --accept --node {shell_words(platform.node(), name)}` "
         "(outside a swarm, without --node)"
     )
 

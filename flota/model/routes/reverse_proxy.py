@@ -1,8 +1,8 @@
 """Constants and rules of the reverse proxy that managers, nodes and clients share."""
 
 import re
-import shlex
 
+from flota.model.command_lines import shell_words
 from flota.v1.routes_pb2 import HttpRoute
 
 # The label that marks a secret or config as belonging to the reverse proxy, followed by its values. Each node with a
@@ -63,7 +63,7 @@ def title_of(route: HttpRoute) -> str:
 
 def retry_advice(host: str) -> str:
     """Return what a user does after a failed attempt to get the host's certificate."""
-    return f"once the cause is removed: flota route retry {shlex.quote(host)}"
+    return f"once the cause is removed: flota route retry {shell_words(host)}"
 
 
 def allowed_of(route: HttpRoute) -> list[str]:

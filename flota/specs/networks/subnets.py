@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Network, ip_network
 
+from flota.model.command_lines import shell_words
 from flota.model.networks.address_ranges import Range, collapsed, first_free, parsed, ranges_of
 from flota.model.networks.network_options import is_in_lan
 from flota.specs.errors import SpecError
@@ -161,12 +162,14 @@ def collisions(
     renumber = "flota swarm update --renumber"
     if not pools.have_free_subnets(sum(is_chosen(network) for network, _ in found), taken):
         pool = spare_range([*taken, *pools.ranges], min(_SPARE_LENGTH, max(pools.length - 4, 8)))
-        renumber = f"flota swarm update --default-addr-pool {pool or 'SUBNET'}"
+        renumber = f"flota swarm update --default-addr-pool {shell_words(pool or 'SUBNET')}"
     for network, (subnet, other) in found:
         if subnet.version == 4 and is_chosen(network):
             yield Collision(network, subnet, other, renumber, is_movable=True)
         elif subnet.version == 4 and network.spec.ingress:
-            remedy = f"flota swarm update --ingress-subnet {spare_range(taken, subnet.prefixlen) or 'SUBNET'}"
+            remedy = (
+                f"flota swarm update --ingress-subnet {shell_words(spare_range(taken, subnet.prefixlen) or 'SUBNET')}"
+            )
             yield Collision(network, subnet, other, remedy, is_movable=True)
         else:
             remedy = f"remove network {network.spec.annotations.name}, and create it with another --subnet"

@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_terminal, is_wanted
 from flota.specs.rollout.lifecycle import (
     Phase,
@@ -101,6 +102,6 @@ def _awaited(task: Task, replacement: Task | None, failed: Task | None, blocked_
     if failed is not None:
         return f"its replacement task failed: {reason(failed)}"
     if is_unschedulable(replacement) and not replacement.moves:
-        advice = f"to go on: flota service rollback {task.service_annotations.name}"
+        advice = f"to go on: flota service rollback {shell_words(task.service_annotations.name)}"
         return f"it waits for its update, which finds no node: {replacement.status.error} ({advice})"
     return replacement.status.error or f"its replacement task is {state_word(replacement)}"

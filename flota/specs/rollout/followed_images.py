@@ -1,8 +1,8 @@
 """Remembers which digests polls have deployed and rollbacks have left, so that no poll undoes a rollback. Pure."""
 
-import shlex
 from collections.abc import MutableSequence
 
+from flota.model.command_lines import shell_words
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -40,7 +40,7 @@ def has_moved_on(service: Service, declared: ServiceSpec) -> bool:
 def command_to_deploy(service: Service, digest: str) -> str:
     """The command that gives the service a digest of its image, also one that polls skip."""
     image = f"{service.spec.task.container.image.partition('@')[0]}@{digest}"
-    return shlex.join(["flota", "service", "update", "--image", image, service.spec.annotations.name])
+    return shell_words("flota", "service", "update", "--image", image, service.spec.annotations.name)
 
 
 def record_poll(changed: Service, stored: Service) -> None:

@@ -7,6 +7,7 @@ that does not may hang, wait for a lock, or need no port. Only the user can tell
 
 from collections.abc import Collection, Iterable
 
+from flota.model.command_lines import shell_words
 from flota.model.networks.listening_ports import EPHEMERAL_PORTS, UDP, exposed_ports, ports_in_words, reported_ports
 from flota.specs.ownership import STACK
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports
@@ -111,4 +112,4 @@ def _command(task: Task, ports: Collection[int]) -> str:
         # The next deploy would undo a `service update`.
         line = f'"{value}"' if "," in value else value
         return f"deploy the stack with x-flota: {{wait_for_ports: {line}}}"
-    return f"flota service update --wait-for-ports {value} {service.name}"
+    return f"flota service update --wait-for-ports {shell_words(value, service.name)}"

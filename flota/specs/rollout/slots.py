@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_presumed_lost, is_replica, is_terminal, short_name, slot_name
 from flota.specs.constraints import placement_selects
 from flota.specs.incremental import Steps, at_once
@@ -283,7 +284,7 @@ def closed_ports_text(task: Task, tasks: Iterable[Task]) -> str:
 def way_back(service: Service) -> str:
     """Return a remark with the command that gives up an unfinished update; empty if there is none."""
     is_possible = updates.is_unfinished(service) and service.HasField("previous_spec")
-    return f" (to go back: flota service rollback {service.spec.annotations.name})" if is_possible else ""
+    return f" (to go back: flota service rollback {shell_words(service.spec.annotations.name)})" if is_possible else ""
 
 
 def host_of(task: Task, node: Node | None) -> str:
@@ -313,7 +314,7 @@ def describe(service: Service, slot: Slot, nodes: Nodes) -> str:
             text = f"{name} waits for node {host_of(task, slot.node)}, which is unreachable"
             if is_job(service) and not is_scheduled(service) and is_presumed_lost(task):
                 # Nothing replaces the task, and only the user can tell whether a second run is safe.
-                again = f"flota service update --force {service.spec.annotations.name}"
+                again = f"flota service update --force {shell_words(service.spec.annotations.name)}"
                 text += f" (if the task no longer runs there, run the job again: {again})"
             return text
         case RolloutCause.ROLLOUT_CAUSE_UNHEALTHY:

@@ -2,6 +2,7 @@
 
 import math
 
+from flota.model.command_lines import shell_words
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_DEADLINE_SECONDS
 from flota.specs.fixes import Fix, as_lines, offer
 from flota.v1.objects_pb2 import Service
@@ -104,16 +105,26 @@ def deadline_of(config: UpdateConfig, spec: ServiceSpec) -> float:
 def ways_out(service: Service) -> list[Fix]:
     """Return one way on and one way back after the last update, as far as each exists."""
     status, name = service.update_status, service.spec.annotations.name
-    back = ["to go back: " + offer(f"flota service rollback {name}")] if service.HasField("previous_spec") else []
+    back = (
+        ["to go back: " + offer(f"flota service rollback {shell_words(name)}")]
+        if service.HasField("previous_spec")
+        else []
+    )
     purpose = "go on, which stops old tasks" if status.paused_by_user else "try again, which may stop old tasks"
-    again = f"to {purpose}: " + offer(f"flota service resume {name}")
+    again = f"to {purpose}: " + offer(f"flota service resume {shell_words(name)}")
     match status.state:
         case UpdateStatus.STATE_PAUSED if service.gate.stage == Gate.STAGE_CANARY and not status.paused_by_user:
-            return ["to update anyway, which stops old tasks: " + offer(f"flota service promote {name}"), *back]
+            return [
+                "to update anyway, which stops old tasks: " + offer(f"flota service promote {shell_words(name)}"),
+                *back,
+            ]
         case UpdateStatus.STATE_PAUSED:
             return [again, *back]
         case UpdateStatus.STATE_ROLLBACK_PAUSED:
-            further = f"to go back further: flota service rollback --to REVISION {name} (service history lists them)"
+            further = (
+                "to go back further: "
+                f"flota service rollback --to REVISION {shell_words(name)} (service history lists them)"
+            )
             return [again, Fix(further)]
         case UpdateStatus.STATE_COMPLETED:
             return back

@@ -21,6 +21,7 @@ from flota.manager.operations.lost_images import check_images_exist
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
+from flota.model.command_lines import shell_words
 from flota.model.stack_records import is_record
 from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.auth.callers import Caller
@@ -260,7 +261,7 @@ async def _from_revision(
     stored = next((each for each in revisions(store, name) if each.number == number), None)
     revision = await asyncio.to_thread(unpack, stored.content) if stored is not None else None
     if stored is None or revision is None:
-        raise NotFound(f"stack {name} has no revision {number} (flota stack history {name})")
+        raise NotFound(f"stack {name} has no revision {number} (flota stack history {shell_words(name)})")
     stack = stack_of(name, revision)
     stack.source = stored.compose if stored.HasField("compose") else None
     running = {}

@@ -11,7 +11,6 @@ its deploy would replace a newer one.
 
 import copy
 import math
-import shlex
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import takewhile
@@ -19,6 +18,7 @@ from itertools import takewhile
 from flota.manager.clock import Clock
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
+from flota.model.command_lines import shell_words
 from flota.rpc.errors import FailedPrecondition, ResourceExhausted
 from flota.v1.stack_pb2 import DeployQueue
 from flota.v1.types_pb2 import NodeRole
@@ -49,7 +49,7 @@ def check_not_overtaken(tables: Store | Transaction, name: str, ticket: str) -> 
     if any(waiter.overtaken and waiter.ticket == ticket for waiter in _waiters(tables, name)):
         raise FailedPrecondition(
             f"a later command took its turn for stack {name} while this one was disconnected or suspended; "
-            f"this command changed nothing: check flota stack history {shlex.quote(name)} before you run it again"
+            f"this command changed nothing: check flota stack history {shell_words(name)} before you run it again"
         )
 
 

@@ -12,6 +12,7 @@ from flota.manager.controllers.stacks import history, lock, members, rollback
 from flota.manager.controllers.stacks.verdict import Failure, Observation
 from flota.manager.operations import Operation, services, update_status
 from flota.manager.store import ReadTables, Store, Transaction, tasks_of
+from flota.model.command_lines import shell_words
 from flota.model.task_states import ORCHESTRATED
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.fixes import as_lines
@@ -105,7 +106,9 @@ def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> No
         if seen.service_id:
             # A crash loop ends the client's wait, but not the release.
             run.failure, run.failed_task_id = seen.reason, seen.task_id
-            run.advice[:] = [f"The deploy continues while the restart policy allows: flota stack ps {run.stack}"]
+            run.advice[:] = [
+                f"The deploy continues while the restart policy allows: flota stack ps {shell_words(run.stack)}"
+            ]
 
 
 def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: str = "") -> None:
@@ -230,7 +233,7 @@ def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
     if not _can_promote(tx, run):
         raise FailedPrecondition(
             f"the release of stack {name} cannot be promoted: {run.release.reason}; "
-            f"remove the cause, or run: flota stack abort {name}"
+            f"remove the cause, or run: flota stack abort {shell_words(name)}"
         )
     for service in _awaiting_promotion(tx, run):
         if service.gate.stage == Gate.STAGE_CANARY:
@@ -282,7 +285,9 @@ def _decided_run(tx: Transaction, op: Operation, call: str, name: str, event: Ev
     check_stack(op.caller_in(tx), name)
     run = newest_run(tx, name)
     if run is None or not is_active(newest(tx, name)):
-        raise FailedPrecondition(f"stack {name} has no unfinished release; to go back: flota stack rollback {name}")
+        raise FailedPrecondition(
+            f"stack {name} has no unfinished release; to go back: flota stack rollback {shell_words(name)}"
+        )
     if next_state(run.release.state, event) is None:
         state = state_name(run.release.state)
         raise FailedPrecondition(f"the release of stack {name} is not held or at a canary: its state is {state}")

@@ -26,6 +26,7 @@ from flota.manager.controllers.stacks.verdict import Failure, Observation, Wait
 from flota.manager.operations import Operation, Operations
 from flota.manager.store import Conflict, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
+from flota.model.command_lines import shell_words
 from flota.model.ids import new_id
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
 from flota.specs.services.convergence import Goal
@@ -218,7 +219,7 @@ class Runner:
     async def _wait_for_job(self, run: StackRun, blocked: Interrupts) -> None:
         """Let a running job or release command finish. The run stays at its change, and then tries it again."""
         id, name = blocked.task.id, blocked.change.name
-        text = f"Waiting until the running task of {name} has ended; to end it now: flota task kill {id}"
+        text = f"Waiting until the running task of {name} has ended; to end it now: flota task kill {shell_words(id)}"
         await self._begin_wait(run, StackEvent(text=text))
         await self._report(run, Observation(Event.COMMAND))
         await self._renewing(run, waits.until_task_ends(self._store, id))

@@ -20,6 +20,7 @@ from flota.manager.operations.git_sync import declared_form
 from flota.manager.operations.stack_revisions import check_may_create_network
 from flota.manager.store import Transaction
 from flota.manager.store.versions import current_version, secret_in_effect, table_of
+from flota.model.command_lines import shell_words
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import PermissionDenied
 from flota.specs.defaults import with_defaults
@@ -164,7 +165,8 @@ def _blaming(subject: str, caller: Caller, stack: str) -> Iterator[None]:
         yield
     except PermissionDenied as error:
         raise PermissionDenied(
-            f"{subject} from {caller.user}, and {error}. Undo that change and run `flota stack sync {stack}`, "
+            f"{subject} from {caller.user}, and {error}. "
+            f"Undo that change and run `flota stack sync {shell_words(stack)}`, "
             "or have the stack's owner accept it by following the repository again"
         ) from None
 

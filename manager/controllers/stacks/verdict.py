@@ -9,6 +9,7 @@ from flota.manager.controllers.stacks.running_jobs import is_under_way
 from flota.manager.operations import gate_status
 from flota.manager.orchestrator.rollout.dependencies import stopped_dependency
 from flota.manager.store import ReadTables
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_release, is_replica
 from flota.specs.incremental import Steps
 from flota.specs.rollout import updates
@@ -130,10 +131,14 @@ class Judge:
             return None
         if service.spec.stopped and id in self._wait.gates and not self._has_passed(id):
             reason = f"service {name} is stopped, so its release command has not run"
-            return Observation(Event.HOLD, reason, ends_wait=True, way_on=f"To run it: flota service start {name}")
+            return Observation(
+                Event.HOLD, reason, ends_wait=True, way_on=f"To run it: flota service start {shell_words(name)}"
+            )
         if id in self._wait.judged and (stopped := stopped_dependency(service, self._tables)):
             reason = f"service {name} waits for service {stopped}, which is stopped"
-            return Observation(Event.HOLD, reason, ends_wait=True, way_on=f"To go on: flota service start {stopped}")
+            return Observation(
+                Event.HOLD, reason, ends_wait=True, way_on=f"To go on: flota service start {shell_words(stopped)}"
+            )
         if id in self._wait.judged and updates.awaits_user(service) and not service.spec.stopped:
             status = service.update_status
             reason = f"service {name}: update paused: {status.message if status.paused_by_user else status.failure}"

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix, joined, offer
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import BackupSearch, Node, VolumeHome
@@ -94,7 +95,7 @@ def of_home(home: VolumeHome, targets: dict[str, bool], empty_on: str, tables: R
     elif not home.are_copies_gone and any(_may_have_copy(tables.nodes.get(copy.node_id), name) for copy in home.copies):
         remedies.append(_promote(name))
     elif not fault:
-        remedies += [_restore(name, target, " --set" * is_set) for target, is_set in targets.items()]
+        remedies += [_restore(name, target, *["--set"] * is_set) for target, is_set in targets.items()]
     if node is None:
         remedies.append(Remedy("start empty", _accept(empty_on, name)) if empty_on else _NO_NODE)
         return Wait(Cause.LOST, name, (home.hostname,), "that node was removed", tuple(remedies))
@@ -111,7 +112,7 @@ def of_copies(name: str, nodes: list[Node], empty_on: str = "") -> Wait:
     hostnames = tuple(sorted(map(node_name, nodes)))
     choices = [_promote(name, source="it")]
     if len(nodes) > 1:
-        choices = [_promote(name, f" --node {hostname}") for hostname in hostnames]
+        choices = [_promote(name, "--node", hostname) for hostname in hostnames]
     return Wait(Cause.ONLY_COPY, name, hostnames, "only a copy is left", (*choices, _start_empty(name, empty_on)))
 
 
@@ -130,13 +131,13 @@ def of_search(name: str, target: str, search: BackupSearch | None, empty_on: str
             (Remedy("make the target reachable"), _start_empty(name, empty_on)),
         )
     finding = f"only a backup of {search.time.ToDatetime():%Y-%m-%d %H:%M} UTC is left"
-    options, hostname = " --set" * search.is_of_set, search.hostname
+    options, hostname = ["--set"] * search.is_of_set, search.hostname
     # A reader may have created an empty volume, which only a restore in place replaces.
     if holders := sorted(map(node_name, tables.nodes.by("volume", name))):
-        options, hostname = f"{options} --in-place", hostname if hostname in holders else holders[0]
-    options += f" --node {hostname}" if hostname else ""
+        options, hostname = [*options, "--in-place"], hostname if hostname in holders else holders[0]
+    options += ["--node", hostname] if hostname else []
     return Wait(
-        Cause.ONLY_BACKUP, name, place, finding, (_restore(name, target, options), _start_empty(name, empty_on))
+        Cause.ONLY_BACKUP, name, place, finding, (_restore(name, target, *options), _start_empty(name, empty_on))
     )
 
 
@@ -145,17 +146,23 @@ def _may_have_copy(node: Node | None, name: str) -> bool:
     return node is not None and any(lineages.reported(node, one) is not None for one in (f"{name}.copy", name))
 
 
-def _promote(name: str, options: str = "", source: str = "a copy") -> Remedy:
-    return Remedy(f"go on from {source}", f"flota volume promote{options} {name}", "the writes since its last sync")
+def _promote(name: str, *options: str, source: str = "a copy") -> Remedy:
+    return Remedy(
+        f"go on from {source}", f"flota volume promote {shell_words(*options, name)}", "the writes since its last sync"
+    )
 
 
-def _restore(name: str, target: str, options: str = "") -> Remedy:
-    return Remedy("restore a backup", f"flota volume backup restore --from {target}{options} {name}", "later writes")
+def _restore(name: str, target: str, *options: str) -> Remedy:
+    return Remedy(
+        "restore a backup",
+        f"flota volume backup restore --from {shell_words(target, *options, name)}",
+        "later writes",
+    )
 
 
 def _start_empty(name: str, hostname: str) -> Remedy:
-    return Remedy("start empty", f"flota volume create --node {hostname} {name}") if hostname else _NO_NODE
+    return Remedy("start empty", f"flota volume create --node {shell_words(hostname, name)}") if hostname else _NO_NODE
 
 
 def _accept(hostname: str, name: str) -> str:
-    return f"flota volume create --accept --node {hostname} {name}"
+    return f"flota volume create --accept --node {shell_words(hostname, name)}"

@@ -8,6 +8,7 @@ from flota.manager.availability import transit_time
 from flota.manager.eligibility.eligibility import eligible_nodes
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_replica
 from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.rpc.errors import FlotaError
@@ -169,7 +170,7 @@ def separate_homes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> I
     if apart := next((home for home in homes if home.node_id != homes[0].node_id), None):
         yield Finding(
             f"volume {homes[0].name} is on {homes[0].hostname} and volume {apart.name} on {apart.hostname}, so its "
-            f"task waits until you run: flota volume move {apart.name} {homes[0].hostname}",
+            f"task waits until you run: flota volume move {shell_words(apart.name, homes[0].hostname)}",
             key="volumes",
         )
 

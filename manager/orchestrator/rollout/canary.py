@@ -22,6 +22,7 @@ from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.supervision.slots import drop, has_ended, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration, why_failed
 from flota.manager.orchestrator.update.verdicts import is_overdue, usual_run
+from flota.model.command_lines import shell_words
 from flota.model.task_states import CANARY_SLOTS, is_canary, is_replica, is_terminal, is_wanted
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
@@ -163,7 +164,7 @@ def _count_requests(service: Service, ready: list[Task], world: World, decision:
     time = step.duration.ToNanoseconds() / 1e9
     if not service.gate.HasField("counted_since"):
         service = _with_share(service, step.percent, world.now)
-    until = f"for {duration(time)}" if time else f"until: flota service promote {name}"
+    until = f"for {duration(time)}" if time else f"until: flota service promote {shell_words(name)}"
     service = gate_status.telling(service, f"{_step(service)} gets {step.percent} % of the requests {until}", world.now)
     if not time or update_status.is_paused(service):
         return service

@@ -23,6 +23,7 @@ from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away,
 from flota.manager.orchestrator.supervision.slots import by_slot
 from flota.manager.quorums import peer_services
 from flota.manager.store import ReadTables
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_wanted
 from flota.specs.constraints import placement_selects
 from flota.specs.defaults import MONITOR_SECONDS
@@ -128,11 +129,11 @@ class Budget:
         """Return the command that lets these slots stop now."""
         if has_failed(self._service) and way_back(self._service):
             # A higher parallelism would resume the update, and give the failed version more replicas.
-            return f"to go on: flota service rollback {self._service.spec.annotations.name}"
+            return f"to go on: flota service rollback {shell_words(self._service.spec.annotations.name)}"
         flag = "--rollback-parallelism" if is_rolling_back(self._service) else "--update-parallelism"
         parallelism = len(self._disrupted) + sum(key not in self._disrupted for key in keys)
         risk = ", at the risk of losing the quorum" if self._service.spec.quorum else ""
-        command = f"flota service update {flag} {parallelism} {self._service.spec.annotations.name}"
+        command = f"flota service update {flag} {shell_words(parallelism, self._service.spec.annotations.name)}"
         return f"to stop ready tasks anyway{risk}: {command}"
 
     @cached_property
@@ -296,7 +297,10 @@ class Budget:
         since = seconds(task.blocked_since) if task.blocked_by else self._world.now
         if self._decision.has_passed(since + JOB_TIMEOUT, self._world):
             return None
-        return Wait(f"its job to end, for at most {JOB_TIMEOUT / 60:g} minutes (to go on: flota task kill {task.id})")
+        return Wait(
+            f"its job to end, for at most {JOB_TIMEOUT / 60:g} minutes (to go on: "
+            f"flota task kill {shell_words(task.id)})"
+        )
 
     def _describe(self, slot: Slot, missing: Task) -> str:
         service = self._world.tables.services.get(missing.service_id) or self._service
@@ -305,12 +309,12 @@ class Budget:
         if is_node_ready(node) and missing in self._unreliable_members.values():
             state = "has crashed recently"
         if service.spec.stopped:
-            return f"service {name}, which is stopped (to go on: flota service start {name})"
+            return f"service {name}, which is stopped (to go on: flota service start {shell_words(name)})"
         if is_global(service) and not is_wanted(missing) and is_node_ready(node) and not is_active(node):
             state = "is on a drained or paused node"
         if service.id != self._service.id and has_failed(service) and way_back(service) and not is_down(node):
             # A higher parallelism would give the failed version more members.
-            return f"service {name}, whose update has failed (to go on: flota service rollback {name})"
+            return f"service {name}, whose update has failed (to go on: flota service rollback {shell_words(name)})"
         advice = f" ({self.advice([slot.key])})"
         if not is_down(node) and (awaits_ports(missing) or has_closed_ports(missing)):
             tasks = self._world.tables.tasks.by("service", service.id)

@@ -20,6 +20,7 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
+from flota.model.command_lines import shell_words
 from flota.model.routes.reverse_proxy import retry_advice
 from flota.rpc.auth.site_certificates import Summary, warning_time, wildcard_of
 from flota.specs.dashboard import as_service, host_of
@@ -80,7 +81,9 @@ async def site_certificates(view: View) -> AsyncFindings:
         if not one.needed_for:
             if one.end <= now:
                 text = f"the certificate {one.secret} expired {utc(one.end)}; no route needs it"
-                yield EXPIRES.problem(subject, text, offer(f"flota secret rm {one.secret}"), severity=ADVICE)
+                yield EXPIRES.problem(
+                    subject, text, offer(f"flota secret rm {shell_words(one.secret)}"), severity=ADVICE
+                )
             continue
         more = f" and {len(one.needed_for) - 1} more" if one.needed_for[1:] else ""
         title = f"the certificate {one.secret} for {one.needed_for[0]}{more}"
@@ -126,7 +129,7 @@ def refused_certificates(view: View, node: Node) -> Findings:
         if kind == "certificate" and (secret := view.store.secrets.get(secret_id)) is not None:
             name = secret.spec.annotations.name
             text = f"the certificate {name} is left out on {node_name(node)}: {why}"
-            yield MISSING.problem(Subject("secret", name), text, offer(f"flota secret rm {name}"))
+            yield MISSING.problem(Subject("secret", name), text, offer(f"flota secret rm {shell_words(name)}"))
 
 
 @whole_swarm("cluster")
@@ -138,6 +141,6 @@ async def user_certificates(view: View) -> AsyncFindings:
             if end and view.now >= end - min(_USER_WARNING, (end - begin) / 4):
                 text = f"the certificate of user {user.name} ends {utc(end)}"
                 subject = Subject("user", user.name, f"user {user.name}")
-                fix = offer(f"flota user invite {user.name}")
+                fix = offer(f"flota user invite {shell_words(user.name)}")
                 fix += "; then on the user's machine: flota context add NAME INVITATION"
                 yield USER_EXPIRES.problem(subject, text, fix)

@@ -4,6 +4,7 @@ from flota.base import conditions
 from flota.manager.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, whole_swarm
 from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_terminal
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
@@ -96,7 +97,7 @@ def lossy_balancers(view: View) -> Findings:
             first = reports[0].condition
             text = f"{first.subject} loses traffic on {observers(reports)}: {first.cause}"
             fix: Fix | str = "flota network doctor; to replace the tasks: " + offer(
-                f"flota service update --force {name}"
+                f"flota service update --force {shell_words(name)}"
             )
             yield finding(BALANCER_LOSS, service, reports, text, fix)
         else:

@@ -2,6 +2,7 @@
 
 from flota.manager.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, each_service, whole_swarm
+from flota.model.command_lines import shell_words
 from flota.specs import stack_releases
 from flota.specs.fixes import Fix, joined, offer
 from flota.specs.git_sync import short
@@ -84,7 +85,7 @@ def updates(view: View, service: Service) -> Findings:
     elif status.failure and (outcome := _outcome_of_failure(service)):
         text = f"the update of service {name} {outcome}: {status.failure}"
         episode = f"{status.failed_task_id or status.failure[:100]} {outcome}"
-        fix = _ways_out(view, service) if is_paused(service) else offer(f"flota service explain {name}")
+        fix = _ways_out(view, service) if is_paused(service) else offer(f"flota service explain {shell_words(name)}")
         yield UPDATE_FAILED.problem(service, text, fix, episode=episode)
     elif is_under_way(service):
         yield UPDATE_FAILED.undecided(service)
@@ -137,7 +138,9 @@ def rollbacks(view: View) -> Findings:
         subject = Subject("stack", stack.name, stack.id, stack.name)
         if stack.release.state == Release.STATE_ROLLBACK_FAILED:
             text = f"the rollback of stack {stack.name} has failed: {stack.release.rollback_failure}"
-            yield ROLLBACK_FAILED.problem(subject, text, f"flota stack ps {stack.name}", episode=stack.run_id)
+            yield ROLLBACK_FAILED.problem(
+                subject, text, f"flota stack ps {shell_words(stack.name)}", episode=stack.run_id
+            )
         elif stack_releases.is_active(stack.release):
             yield ROLLBACK_FAILED.undecided(subject)
 
@@ -175,5 +178,5 @@ def partial_commits(view: View) -> Findings:
         text = f"stack {stack.name} runs commit {short(status.commit)} only in part; still rolled back: {names}"
         fix = "to deploy all of it, " + sync_remedy(stack.name)
         if status.suspended:
-            fix = f"flota stack resume {stack.name}; " + fix
+            fix = f"flota stack resume {shell_words(stack.name)}; " + fix
         yield COMMIT_PARTIAL.problem(Subject("stack", stack.name, stack.id, stack.name), text, fix)

@@ -5,6 +5,7 @@ from flota.manager.homes.states import failed_writes, lineages
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, utc, whole_swarm
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.commands import acceptance
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.specs.volumes.kept_names import original_of
 from flota.v1.objects_pb2 import Node
@@ -62,12 +63,13 @@ def _problem(view: View, node: Node, volume: Volume) -> Problem | None:
         holder, name = kept[0]
         text += f"; {node_name(holder)} keeps the earlier state as {name}"
         restore += (
-            f", or stop the service and run: flota volume export --node {node_name(holder)} -o earlier.tar {name} "
-            f"&& flota volume import --replace {volume.name} earlier.tar"
+            ", or stop the service and run: "
+            f"flota volume export --node {shell_words(node_name(holder))} -o earlier.tar {shell_words(name)} "
+            f"&& flota volume import --replace {shell_words(volume.name)} earlier.tar"
         )
     fix = (
         f"check the disk, and the data with the program's own tools; if the data is damaged, {restore}; "
-        f"if it is intact: flota volume create --accept --node {hostname} {volume.name}"
+        f"if it is intact: flota volume create --accept --node {shell_words(hostname, volume.name)}"
     )
     subject, part = (node, volume.name) if home is None else (volume_subject(view, home), "")
     return WRITE_FAILED.problem(subject, text, fix, part=part, episode=str(seen_at))

@@ -1,7 +1,6 @@
 """What flota overrides or collides with on its machines: their listeners, firewalls and subnets."""
 
 import asyncio
-import shlex
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 
 from flota.manager.problems.model import (
@@ -17,6 +16,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.store import Store, tasks_of
+from flota.model.command_lines import shell_words
 from flota.model.networks.address_ranges import Range, parsed
 from flota.model.networks.network_options import HOST, is_in_lan
 from flota.model.networks.node_ports import TCP
@@ -114,14 +114,17 @@ def _conflicts(service: Service, ports: Iterable[PortConfig], nodes: Collection[
     handed_back = [node for node in nodes if stack in node.description.handed_back]
     for port, text in port_conflicts(ports, nodes):
         protocol = word(PortConfig.Protocol, port.protocol)
-        fix = f"flota service update --publish-rm {port.target_port}/{protocol} {name}"
+        fix = f"flota service update --publish-rm {shell_words(port.target_port)}/{shell_words(protocol, name)}"
         if returned := [node for node in handed_back if is_published_by_docker(port, [node])]:
             # Docker's side may have the newer data, so the hand-back lets the user choose.
             where = node_name(returned[0])
-            fix = f"choose whose data to keep, on {where}: flota stack hand-back {shlex.quote(stack)}"
+            fix = f"choose whose data to keep, on {where}: flota stack hand-back {shell_words(stack)}"
         elif is_published_by_docker(port, nodes):
             # Removing the port here would hand it back to a container that may have outdated data.
-            fix = f"stop Docker's container or service for good: docker ps --filter publish={port.published_port}"
+            fix = (
+                "stop Docker's container or service for good: "
+                f"docker ps --filter publish={shell_words(port.published_port)}"
+            )
         yield CONFLICT.problem(service, f"service {name}: {text}", fix, part=f"{port.published_port}/{protocol}")
 
 
@@ -140,13 +143,14 @@ async def _bypassed_firewalls(store: Store, nodes: Iterable[Node]) -> AsyncItera
                 ports, protected.values() if is_ingress else _with_host_ports(store, service, protected)
             ):
                 port = bypass.port
-                change = f"--publish-add {bypass.restricted()}"
+                change = f"--publish-add {shell_words(bypass.restricted())}"
                 if not any(ports_at(port_ranges(service.spec.endpoint), {port.published_port})):
                     # The spec has this port without a number, so --publish-add would not replace it.
-                    change = f"--publish-rm {port.target_port}/{word(PortConfig.Protocol, port.protocol)} {change}"
+                    target = f"{port.target_port}/{word(PortConfig.Protocol, port.protocol)}"
+                    change = f"--publish-rm {shell_words(target)} {change}"
                 text = f"service {name}: published {bypass.text}"
                 yield FIREWALL_BYPASSED.problem(
-                    service, text, f"flota service update {change} {name}", part=bypass.name
+                    service, text, f"flota service update {change} {shell_words(name)}", part=bypass.name
                 )
             await asyncio.sleep(0)
 
@@ -163,7 +167,7 @@ def _of_proxy(node: Node) -> Iterator[Problem]:
     for number in set(PORTS).intersection(node.description.proxy_ports):
         port = PortConfig(protocol=TCP, published_port=number)
         for _, text in port_conflicts([port], [node]):
-            constraint = f"--front-door-constraint 'node.hostname!={name}'"
+            constraint = shell_words("--front-door-constraint", f"node.hostname!={name}")
             fix = f"give the program another port, or serve routes on other nodes: flota swarm update {constraint}"
             yield CONFLICT.problem(node, f"the reverse proxy: {text}", fix, part=str(number))
         for bypass in bypasses(PortRange(port), [node]):

@@ -6,6 +6,7 @@ from flota.manager.clock import seconds
 from flota.manager.orchestrator.rollout.dependencies import unmet_dependencies
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, each_service
 from flota.manager.store import ReadTables, tasks_of
+from flota.model.command_lines import shell_words
 from flota.model.task_states import ORCHESTRATED, is_terminal
 from flota.specs.fixes import Fix, joined, offer
 from flota.specs.rollout.lifecycle import is_unschedulable
@@ -42,7 +43,9 @@ def failed_jobs(view: View, service: Service) -> Findings:
         return
     name, tasks = service.spec.annotations.name, tasks_of(view.store, service.id, ORCHESTRATED)
     if why := _why_unplaced(service, tasks, view.now):
-        yield JOB_FAILED.problem(service, f"job {name} cannot start: {why}", offer(f"flota service explain {name}"))
+        yield JOB_FAILED.problem(
+            service, f"job {name} cannot start: {why}", offer(f"flota service explain {shell_words(name)}")
+        )
         return
     if (failed := failed_dependency(view.store, service, view.now)) is not None:
         text = f"job {name} cannot start, because {_failure(view.store, failed, view.now)}"
@@ -66,9 +69,15 @@ def _fix(view: View, job: Service) -> Fix:
     holds_release = stack.release.state == Release.STATE_HELD and stack.release.failed_service_id == job.id
     # A followed stack has the problem release-held.
     if holds_release and view.store.followed_stacks.by_name(stack.name) is None:
-        return joined([offer(f"flota logs {name}"), *ways_out_of_failed_job(stack.name, is_followed=False)])
+        return joined(
+            [offer(f"flota logs {shell_words(name)}"), *ways_out_of_failed_job(stack.name, is_followed=False)]
+        )
     again = "run" if is_scheduled(job) else "update --force"
-    return offer(f"flota logs {name}") + "; to run it again: " + offer(f"flota service {again} {name}")
+    return (
+        offer(f"flota logs {shell_words(name)}")
+        + "; to run it again: "
+        + offer(f"flota service {again} {shell_words(name)}")
+    )
 
 
 def failed_dependency(tables: ReadTables, service: Service, now: float) -> Service | None:

@@ -12,6 +12,7 @@ from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.ports import published_ports
 from flota.manager.problems.rules.routes import backends
 from flota.manager.store import tasks_of
+from flota.model.command_lines import shell_words
 from flota.model.networks.listening_ports import SHORT_TIMEOUT, reported_ports
 from flota.model.task_states import REPLICAS
 from flota.specs.fixes import Fix, offer
@@ -141,16 +142,16 @@ def _way_back(view: View, service: Service, spec: TaskSpec | None) -> Fix | str:
     name, history = service.spec.annotations.name, view.store.histories.get(service.id)
     if spec is not None and is_another(spec, service.spec.task):
         if service.HasField("previous_spec") and not is_another(spec, service.previous_spec.task):
-            return "to go back: " + offer(f"flota service rollback {name}")
+            return "to go back: " + offer(f"flota service rollback {shell_words(name)}")
         for revision in reversed(history.revisions) if history is not None else ():
             if not is_another(spec, revision.spec.task):
-                return f"to go back: flota service rollback --to {revision.number} {name}"
-    return offer(f"flota logs {name}")
+                return f"to go back: flota service rollback --to {shell_words(revision.number, name)}"
+    return offer(f"flota logs {shell_words(name)}")
 
 
 def _setting(service: Service, value: str) -> str:
     """Return the command that sets `--wait-for-ports`, and for a stack the line without which a deploy undoes it."""
-    command = f"flota service update --wait-for-ports {value} {service.spec.annotations.name}"
+    command = f"flota service update --wait-for-ports {shell_words(value, service.spec.annotations.name)}"
     if STACK not in service.spec.annotations.labels:
         return command
     line = value if value == NONE else f"[{value}]"

@@ -12,6 +12,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.nodes import is_lost
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
 from flota.specs.problems import NO_LEADER_CODE, RESTORE_QUORUM
@@ -91,7 +92,7 @@ def unavailable_managers(view: View) -> Findings:
         name = node_name(node)
         if member.diverged:
             text = f"manager {name} has another state than the other managers"
-            fix: Fix | str = offer(f"flota node demote {name}") + "; promote it again once it is a worker"
+            fix: Fix | str = offer(f"flota node demote {shell_words(name)}") + "; promote it again once it is a worker"
             yield DIVERGED.problem(node, text, fix)
         elif member.disk_problem:
             text = f"manager {name} takes no part, its disk refuses: {member.disk_problem}{risk}"
@@ -109,7 +110,7 @@ def unavailable_managers(view: View) -> Findings:
         elif member.behind:
             # Any progress of the replication or of a snapshot is a new episode, which restarts the grace period.
             text = f"manager {name} answers but stores nothing: it stays {member.behind} changes behind"
-            fix = offer(f"flota node demote {name}") + "; check its disk before you promote it again"
+            fix = offer(f"flota node demote {shell_words(name)}") + "; check its disk before you promote it again"
             yield STALLED.problem(node, text, fix, episode=str(member.match + member.snapshot_bytes))
 
 
@@ -138,5 +139,5 @@ def manager_count(view: View) -> Findings:
         return
     candidates = nodes.by("role", NodeRole.NODE_ROLE_WORKER)
     workers = sorted(node_name(node) for node in candidates if node.status.state != NodeState.NODE_STATE_DOWN)[:missing]
-    promote = offer(f"flota node promote {' '.join(workers)}")
+    promote = offer(f"flota node promote {shell_words(*workers)}")
     yield COUNT.problem(SWARM, text, promote if len(workers) == missing else "flota node add --manager HOST")

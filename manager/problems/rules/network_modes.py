@@ -14,6 +14,7 @@ from flota.manager.problems.model import (
     each_service,
     whole_swarm,
 )
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import offer
 from flota.specs.networks.shared_mode import LABEL, REMEDY, consequence
 from flota.v1.objects_pb2 import Service
@@ -34,7 +35,7 @@ IGNORED = Code(
 def ignored_network_mode(view: View, service: Service) -> Findings:
     if mode := service.spec.annotations.labels.get(LABEL):
         name = service.spec.annotations.name
-        fix = f"{REMEDY}; to stop its traffic now: " + offer(f"flota service stop {name}")
+        fix = f"{REMEDY}; to stop its traffic now: " + offer(f"flota service stop {shell_words(name)}")
         if not service.spec.stopped:
             yield IGNORED.problem(service, f"service {name}: {consequence(mode)}", fix)
 

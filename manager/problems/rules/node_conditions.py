@@ -3,12 +3,12 @@
 A node lists a condition only once it has persisted, so these codes need no delay of their own.
 """
 
-import shlex
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from flota.base import conditions
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_node
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, NodeCondition
 from flota.v1.types_pb2 import NodeState
@@ -263,7 +263,7 @@ def reported_conditions(view: View, node: Node) -> Findings:
     for wording, found in by_wording.items():
         if node.status.state == NodeState.NODE_STATE_READY:
             text = f"node {name}: {'; '.join(_sentences(wording, found))}"
-            fix = wording.fix.format(node=name, subject=shlex.quote(found[0].subject))
+            fix = wording.fix.format(node=name, subject=shell_words(found[0].subject))
             severity = ADVICE if wording.advice else None
             episode = _episode(wording, found)
             yield wording.code.problem(node, text, fix, part=wording.advice, severity=severity, episode=episode)

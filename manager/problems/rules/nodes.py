@@ -16,6 +16,7 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
+from flota.model.command_lines import shell_words
 from flota.model.features import OLDEST_RELEASE, is_too_old
 from flota.model.networks.node_addresses import node_address
 from flota.model.networks.node_reach import is_private
@@ -106,10 +107,10 @@ def down(view: View, node: Node) -> Findings:
     name = node_name(node)
     if is_lost(node):
         text = f"node {name} is lost: unreachable since {utc(seconds(status.silent_since))}"
-        remove = offer(f"flota node rm {name}")
+        remove = offer(f"flota node rm {shell_words(name)}")
         if address := _new_manager_address(view, node):
             text = f"{text}, when the managers got new addresses"
-            fix = Fix(f"on {name}: flota swarm join {address}")
+            fix = Fix(f"on {name}: flota swarm join {shell_words(address)}")
         elif (end := certificate_end(node)) is not None and end < view.now:
             text = f"{text}; by the leader's clock, its certificate expired {utc(end)}"
             fix = f"check the managers' clocks, then run flota info on {name}; if it is gone: " + remove
@@ -137,7 +138,7 @@ def down(view: View, node: Node) -> Findings:
     yield DOWN.undecided(node)
     if status.state == NodeState.NODE_STATE_DOWN:
         why = "is drained and down" if _was_drained(node) else "has left the swarm"
-        yield OFFLINE.problem(node, f"node {name} {why}", offer(f"flota node rm {name}"))
+        yield OFFLINE.problem(node, f"node {name} {why}", offer(f"flota node rm {shell_words(name)}"))
 
 
 def _new_manager_address(view: View, node: Node) -> str:
@@ -182,4 +183,4 @@ def wrong_address(view: View, node: Node) -> Findings:
         name = node_name(node)
         text = f"{name} advertises {advertised}, which none of its interfaces has, and the managers see it at {seen}"
         leader = next((one.address for one in view.facts.members() if one.leader), "MANAGER")
-        yield ADDRESS.problem(node, text, f"on {name}: flota swarm join --advertise-addr {seen} {leader}")
+        yield ADDRESS.problem(node, text, f"on {name}: flota swarm join --advertise-addr {shell_words(seen, leader)}")

@@ -2,6 +2,7 @@
 
 from flota.manager.clock import seconds
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, whole_swarm
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import offer
 from flota.specs.notifications import is_heartbeat
 from flota.v1.notifications_pb2 import Notifier
@@ -33,7 +34,10 @@ def failing_notifiers(view: View) -> Findings:
         # that case.
         if notifier.failures >= _MIN_FAILURES and not notifier.owner.user:
             name, word = notifier.name, "heartbeat" if is_heartbeat(notifier) else "notifier"
-            fix = offer(f"flota notify test {name}") + f"; if its URL is no longer valid: flota notify rm {name}"
+            fix = (
+                offer(f"flota notify test {shell_words(name)}")
+                + f"; if its URL is no longer valid: flota notify rm {shell_words(name)}"
+            )
             subject = Subject("notifier", name, notifier.id)
             yield NOTIFIER_FAILING.problem(subject, f"{word} {name} fails: {notifier.error}", fix)
         elif notifier.HasField("rejected_at"):
@@ -54,6 +58,6 @@ def _dropped_alerts(notifier: Notifier, now: float) -> Findings:
         text += f"; it was not told: {about}"
     if len(unreported) > 1:
         text += f", and {len(unreported) - 1} more"
-    test = offer(f"flota notify test {name}")
+    test = offer(f"flota notify test {shell_words(name)}")
     fix = "flota notify alerts lists what is still wrong; a delivered test ends this problem: " + test
     yield NOTIFIER_FAILING.problem(subject, text, fix, episode="rejected")

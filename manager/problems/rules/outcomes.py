@@ -3,7 +3,6 @@
 Each problem belongs to the service or server that fails, however many nodes observe it.
 """
 
-import shlex
 from collections.abc import Iterable
 
 from flota.base import conditions
@@ -12,6 +11,7 @@ from flota.manager.problems.reports import Report, by_service, finding, grouped,
 from flota.manager.problems.rules.data_path import PATH_LOSS, path_findings
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.routes import backends
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import offer
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import is_started_and_wanted
@@ -68,13 +68,13 @@ def failing_services(view: View) -> Findings:
         name = service.spec.annotations.name
         hung.add(service.id)
         text = f"service {name} hangs or is overloaded on {observers(reports)}: {reports[0].condition.cause}"
-        yield finding(NOT_ACCEPTING, service, reports, text, offer(f"flota service update --force {name}"))
+        yield finding(NOT_ACCEPTING, service, reports, text, offer(f"flota service update --force {shell_words(name)}"))
     for service, reports in by_service(view, ROUTE_FAILING.name):
         # Skip programs that hang or do not listen, because more specific codes report them.
         if service.id not in hung and not is_idle(service) and not any(backends.check(view, service)):
             name, routes = service.spec.annotations.name, some_of(one.condition.subject for one in reports)
             text = f"route {routes} of service {name} fails on {observers(reports)}: {reports[0].condition.cause}"
-            fix = offer(f"flota logs {name}")
+            fix = offer(f"flota logs {shell_words(name)}")
             cause = _broken_path(view, service, reports) or failed_update_id(view, service)
             yield finding(ROUTE_FAILING, service, reports, text, fix, cause)
 
@@ -96,10 +96,10 @@ def oom_kills(view: View) -> Findings:
     for service, reports in by_service(view, OOM_KILLS.name):
         name, limit = service.spec.annotations.name, service.spec.task.resources.limits.memory_bytes
         text = f"service {name} runs out of memory on {observers(reports)}: {reports[0].condition.cause}"
-        flag = f"--limit-memory {2 * limit >> 20}M" if limit else "--reserve-memory SIZE"
+        flag = f"--limit-memory {shell_words(2 * limit >> 20)}M" if limit else "--reserve-memory SIZE"
         if (swap := service.spec.task.resources.memory_swap_bytes) > 0:
-            flag += f" --memory-swap {(swap + limit) >> 20}M"
-        yield finding(OOM_KILLS, service, reports, text, f"flota service update {flag} {name}")
+            flag += f" --memory-swap {shell_words((swap + limit) >> 20)}M"
+        yield finding(OOM_KILLS, service, reports, text, f"flota service update {flag} {shell_words(name)}")
 
 
 @whole_swarm("node", "service", every=3600)
@@ -110,7 +110,7 @@ def name_servers(view: View) -> Findings:
         if not first.service_id:
             fix = f"start it, or replace it in this file on {node_name(node)}: cat /etc/resolv.conf"
         elif service is not None and address in service.spec.task.container.dns.nameservers:
-            command = f"flota service update --dns-rm {shlex.quote(address)} {service.spec.annotations.name}"
+            command = f"flota service update --dns-rm {shell_words(address, service.spec.annotations.name)}"
             fix = f"start it, or stop using it: {command}"
         else:
             continue

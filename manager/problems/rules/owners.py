@@ -7,6 +7,7 @@ from flota.manager.access import delegations
 from flota.manager.access.delegations import Delegation
 from flota.manager.operations.notifiers import former_admin
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, Findings, Subject, View, each, whole_swarm
+from flota.model.command_lines import shell_words
 from flota.specs.delegations import SCHEDULE, WEBHOOK
 from flota.specs.fixes import Fix, offer
 from flota.v1.objects_pb2 import Service
@@ -41,10 +42,10 @@ def _subject(delegation: Delegation) -> Service | Subject:
 
 def _fix(delegation: Delegation) -> Fix | str:
     if delegation.kind == SCHEDULE:
-        return offer(f"flota service update --force {delegation.name}")
+        return offer(f"flota service update --force {shell_words(delegation.name)}")
     if delegation.kind == WEBHOOK:
         return f"create the webhook again, on the dashboard's page of {delegation.name}"
-    return f"flota user transfer {delegation.owner.user} USER"
+    return f"flota user transfer {shell_words(delegation.owner.user)} USER"
 
 
 @whole_swarm("cluster", "notifier")
@@ -52,7 +53,7 @@ def notifiers_of_former_admins(view: View) -> Findings:
     for notifier in view.store.notifiers:
         if user := former_admin(view.store.trial(), notifier):
             text = f"notifier {notifier.name} sends nothing: user {user}, who added it, was removed or is no admin"
-            fix = f"flota notify rm {notifier.name} && flota notify add URL"
+            fix = f"flota notify rm {shell_words(notifier.name)} && flota notify add URL"
             problem = OWNER_LOST.problem(Subject("notifier", notifier.name, notifier.id), text, fix)
             problem.admin_only = True
             yield problem

@@ -3,6 +3,7 @@
 from flota.manager.clock import seconds
 from flota.manager.problems.model import SWARM, WARNING, Code, Findings, View, each_service, utc, whole_swarm
 from flota.manager.problems.rules.nodes import DOWN
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import offer
 from flota.specs.node_names import node_name
 from flota.specs.status_phrases import causes_of
@@ -69,5 +70,5 @@ def expired_leases(view: View, service: Service) -> Findings:
             where = node_name(node) if node is not None else "its node"
             text = f"a task of service {name} was killed: {where} could not renew its lease"
             cause = DOWN.id_of(node) if node is not None else ""
-            fix = offer(f"flota service ps --no-trunc {name}")
+            fix = offer(f"flota service ps --no-trunc {shell_words(name)}")
             yield LEASE_EXPIRED.problem(service, text, fix, part=task.id, cause=cause)

@@ -20,6 +20,7 @@ from flota.manager.problems.model import (
 )
 from flota.manager.quorums import apparent_quorums
 from flota.manager.scheduler.node_snapshot import snapshot_of
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_replica, is_wanted
 from flota.specs.fixes import offer
 from flota.specs.node_names import node_name
@@ -62,7 +63,9 @@ def affinities(view: View, service: Service) -> Findings:
             name = service.spec.annotations.name
             text = f"service {name} must run {affinity.in_words}, but its task on {node_name(node)} does not"
             severity = WARNING if task.keeps_affinities else ADVICE
-            yield AFFINITY.problem(service, text, offer(f"flota service explain --nodes {name}"), severity=severity)
+            yield AFFINITY.problem(
+                service, text, offer(f"flota service explain --nodes {shell_words(name)}"), severity=severity
+            )
             return
 
 
@@ -107,7 +110,7 @@ async def concentrated(view: View) -> AsyncFindings:
 def _commands(moves: list[Move]) -> str:
     names = sorted({move.task.service_annotations.name for move in moves})
     commands = " && ".join(move.command for move in moves[:_MAX_COMMANDS] if move.volume)
-    return commands or f"flota service rebalance {' '.join(names)}"
+    return commands or f"flota service rebalance {shell_words(*names)}"
 
 
 def _quorum_problems(view: View, services: list[Service], counts: Counter[str], moves: list[Move]) -> Findings:

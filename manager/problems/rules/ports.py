@@ -13,6 +13,7 @@ from flota.manager.problems.model import (
 )
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.store import tasks_of
+from flota.model.command_lines import shell_words
 from flota.model.networks.port_ranges import first_ports
 from flota.model.task_states import REPLICAS
 from flota.specs.fixes import offer
@@ -53,10 +54,12 @@ def published_ports(view: View, service: Service) -> Findings:
         text = "; ".join(filter(None, (text, about_open_ports(service, example, min(closed)))))
         is_down = len(closed) == len(running) and len({one.target_port for one in ports}) == 1
         severity, cause = CRITICAL if is_down else WARNING, failed_update_id(view, service)
-        yield NO_BACKEND.problem(service, text, offer(f"flota service ps {name}"), severity=severity, cause=cause)
+        yield NO_BACKEND.problem(
+            service, text, offer(f"flota service ps {shell_words(name)}"), severity=severity, cause=cause
+        )
     elif service.spec.HasField("replicated") and not replicas_of(service):
         text = f"{_named(first_ports(service.endpoint))} refuses connections: service {name} is scaled to zero"
-        fix = offer(f"flota service scale {name}=1")
+        fix = offer(f"flota service scale {shell_words(name)}=1")
         yield NO_BACKEND.problem(service, text, fix, part="replicas", severity=ADVICE)
 
 

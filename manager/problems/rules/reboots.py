@@ -1,6 +1,7 @@
 """Problems of nodes that require a reboot, or whose reboot has failed."""
 
 from flota.manager.problems.model import ADVICE, CRITICAL, Code, Findings, View, each_node
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.specs.reboots import has_booted, is_pending
 from flota.v1.objects_pb2 import Node
@@ -34,11 +35,13 @@ def reboots(view: View, node: Node) -> Findings:
         is_up = node.status.state == NodeState.NODE_STATE_READY
         first = "remove the cause" if is_up else "start the machine"
         if is_up and not has_booted(node):
-            yield REBOOT_FAILED.problem(node, text, f"{first}; flota node reboot {name}")
+            yield REBOOT_FAILED.problem(node, text, f"{first}; flota node reboot {shell_words(name)}")
         else:
-            yield REBOOT_FAILED.problem(node, text, f"{first}; to go on without it: flota node reboot --cancel {name}")
+            yield REBOOT_FAILED.problem(
+                node, text, f"{first}; to go on without it: flota node reboot --cancel {shell_words(name)}"
+            )
     elif node.description.reboot_required and not is_pending(node):
-        text, fix = f"node {name} requires a reboot", f"flota node reboot {name}"
+        text, fix = f"node {name} requires a reboot", f"flota node reboot {shell_words(name)}"
         if reboot.flag_survived:
             text, fix = f"{text} again right after one", f"on {name}: cat /run/reboot-required.pkgs"
         elif reboot.phase == NodeReboot.PHASE_SKIPPED and not has_booted(node):

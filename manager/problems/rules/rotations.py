@@ -20,6 +20,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.store.versions import table_of
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.specs.versions import KINDS, File, full_name, name_of
 from flota.stacks.pruning import entry
@@ -100,5 +101,5 @@ def unfinished_password_changes(view: View) -> Findings:
         if retired := sorted(map(full_name, retired_passwords(view.store, target))):
             text = f"the password change of backup target {target.name} has not ended: {', '.join(retired)} may open it"
             secret = "SECRET" if target.password_secret in retired else target.password_secret
-            fix = f"flota backup target update --password-secret {secret} {target.name}"
+            fix = f"flota backup target update --password-secret {shell_words(secret, target.name)}"
             yield BACKUP_KEY.problem(SWARM, text, fix, part=target.name)

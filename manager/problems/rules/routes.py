@@ -21,6 +21,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.deploys import failed_update_id
+from flota.model.command_lines import shell_words
 from flota.model.routes.reverse_proxy import DASHBOARD, PORTS, place_of
 from flota.model.task_states import is_replica, is_wanted
 from flota.specs.constraints import node_fits
@@ -92,7 +93,7 @@ def backends(view: View, service: Service) -> Findings:
     if ports := [port for task in running if (port := _closed_port(view, task))]:
         text = f"no program listens at port {ports[0]}, where a route leads, in {len(ports)} of {len(running)} tasks"
         severity = CRITICAL if len(ports) == len(running) else WARNING
-        fix = offer(f"flota service ps {name}")
+        fix = offer(f"flota service ps {shell_words(name)}")
         fix += "; name the program's port in the route, and have it listen on 0.0.0.0"
         cause = failed_update_id(view, service)
         yield NO_BACKEND.problem(service, f"{text} of service {name}", fix, severity=severity, cause=cause)
@@ -101,11 +102,13 @@ def backends(view: View, service: Service) -> Findings:
         ended = at_rest(service, tasks).values()
         if ended and all(has_done_its_work(service, task) for task in ended):
             text = f"route {place_of(route)} answers 503: the tasks of service {name} have completed"
-            yield NO_BACKEND.problem(service, text, offer(f"flota logs {name}"))
+            yield NO_BACKEND.problem(service, text, offer(f"flota logs {shell_words(name)}"))
         elif service.spec.HasField("global"):
-            yield NO_BACKEND.problem(service, text, offer(f"flota service explain --nodes {name}"))
+            yield NO_BACKEND.problem(service, text, offer(f"flota service explain --nodes {shell_words(name)}"))
         elif not replicas_of(service):
-            yield NO_BACKEND.problem(service, text, offer(f"flota service scale {name}=1"), severity=WARNING)
+            yield NO_BACKEND.problem(
+                service, text, offer(f"flota service scale {shell_words(name)}=1"), severity=WARNING
+            )
 
 
 def _closed_port(view: View, task: Task) -> int:
@@ -161,7 +164,10 @@ def _taken_ports(service: Service) -> Findings:
     if taken := [one for one in everywhere if takes_proxy_port(one)]:
         name, ports = service.spec.annotations.name, " and ".join(str(one.published_port) for one in taken)
         text = f"no route answers on port {ports}: service {name} publishes it"
-        fix = f"flota service update {' '.join(f'--publish-rm {one.target_port}' for one in taken)} {name}"
+        fix = (
+            "flota service update "
+            f"{' '.join(f'--publish-rm {shell_words(one.target_port)}' for one in taken)} {shell_words(name)}"
+        )
         yield MISCONFIGURED.problem(service, text, fix, part="ports")
 
 
@@ -222,7 +228,7 @@ def hanging_proxy(view: View, node: Node) -> Findings:
             continue
         if node.status.state == NodeState.NODE_STATE_READY:
             name, pid = node_name(node), condition.subject
-            fix = f"kill -KILL {pid}" if re.fullmatch("[1-9][0-9]+", pid) else "flota doctor"
+            fix = f"kill -KILL {shell_words(pid)}" if re.fullmatch("[1-9][0-9]+", pid) else "flota doctor"
             text = f"{name} answers no routes: HAProxy hangs: {condition.cause}"
             yield PROXY_DOWN.problem(node, text, f"on {name}: {fix}", part="hangs")
         elif node.status.state != NodeState.NODE_STATE_DOWN:

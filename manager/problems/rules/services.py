@@ -14,6 +14,7 @@ from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findin
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.store import tasks_of
+from flota.model.command_lines import shell_words
 from flota.model.networks.listening_ports import SHORT_TIMEOUT, exposed_ports, has_open_target
 from flota.model.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.specs.fixes import Fix, offer
@@ -122,7 +123,9 @@ def replicas(view: View, service: Service) -> Findings:
         wanted += status.given_up_tasks
         if not wanted and service.spec.endpoint.ports and not at_rest(service, tasks):
             text = f"service {name} publishes a port, but runs on no node"
-            yield REPLICAS.problem(service, text, offer(f"flota service explain --nodes {name}"), severity=CRITICAL)
+            yield REPLICAS.problem(
+                service, text, offer(f"flota service explain --nodes {shell_words(name)}"), severity=CRITICAL
+            )
     else:
         wanted -= status.completed_tasks
     ready = ready or sum(
@@ -133,7 +136,7 @@ def replicas(view: View, service: Service) -> Findings:
         return
     if ready + _between_runs(view, service, tasks) >= wanted:
         text = f"service {name} has exited with status 0, and starts again after its restart delay"
-        fix = offer(f"flota logs {name}") + "; for periodic work, create a job with --schedule"
+        fix = offer(f"flota logs {shell_words(name)}") + "; for periodic work, create a job with --schedule"
         yield REPLICAS.problem(service, text, fix, part="delay", severity=ADVICE)
         return
     if ready and wanted - ready <= _taken_by_update(service) and not _awaited_maintenance(view, tasks):
@@ -162,7 +165,7 @@ def replicas(view: View, service: Service) -> Findings:
     yield REPLICAS.problem(
         service,
         text,
-        offer(f"flota service {command} {name}"),
+        offer(f"flota service {command} {shell_words(name)}"),
         severity=WARNING if ready else CRITICAL,
         pending=is_expected,
         planned=not (unready or lost or status.given_up_tasks or any(_follows_failure(view, task) for task in tasks)),
@@ -319,11 +322,15 @@ def crashing(view: View, service: Service) -> Findings:
         text = f"tasks of service {name} keep running out of memory, because their node is full"
         fix: Fix | str = "flota stats"
     elif last.status.container.oom_killed:
-        fix = offer(f"flota service update --limit-memory {(2 * limit) >> 20}M {name}") if limit else "flota stats"
+        fix = (
+            offer(f"flota service update --limit-memory {shell_words((2 * limit) >> 20)}M {shell_words(name)}")
+            if limit
+            else "flota stats"
+        )
         text = f"tasks of service {name} keep running out of memory"
     else:
         text = f"tasks of service {name} keep crashing: {reason(last)}"
-        fix = offer(f"flota logs {name}") + _volume_repair(view, service, last)
+        fix = offer(f"flota logs {shell_words(name)}") + _volume_repair(view, service, last)
     yield CRASHING.problem(service, text, fix, cause=failed_update_id(view, service))
 
 
@@ -335,10 +342,10 @@ def _volume_repair(view: View, service: Service, crashed: Task) -> str:
     if not volumes or node is None:
         return ""
     volume = expand(next(filter(is_slot_storage, volumes), volumes[0]).source, crashed, node)
-    slot = f"{crashed.service_annotations.name}.{crashed.slot or node_name(node)}"
+    slot = shell_words(f"{crashed.service_annotations.name}.{crashed.slot or node_name(node)}")
     command = f"flota run --volumes {slot} COMMAND"
     if not is_global(service.spec) and not any(is_only_writer(service.spec, mount) for mount in volumes):
-        command = f"flota service stop {service.spec.annotations.name}, and then {command}"
+        command = f"flota service stop {shell_words(service.spec.annotations.name)}, and then {command}"
     return f"; to repair volume {volume}: {command}"
 
 
@@ -355,7 +362,9 @@ def repeating(view: View, service: Service) -> Findings:
             return
         text = f"service {name} keeps exiting with status 0, and is restarted each time"
         fix = 'if it is meant to run once, set restart: "no" in its Compose file; '
-        yield REPEATING.problem(service, text, f"{fix}or: flota service update --restart-condition none {name}")
+        yield REPEATING.problem(
+            service, text, f"{fix}or: flota service update --restart-condition none {shell_words(name)}"
+        )
 
 
 def _repeats(view: View, task: Task) -> bool:
@@ -385,8 +394,11 @@ def image_on_one_node(view: View, service: Service) -> Findings:
         if image not in needed:
             continue
         name = image.partition("@")[0]
-        fix = f"on {node}: flota image tag {name} REGISTRY/NAME && flota image push REGISTRY/NAME"
-        fix += f"; then on a manager: flota service update --image REGISTRY/NAME {service.spec.annotations.name}"
+        fix = f"on {node}: flota image tag {shell_words(name)} REGISTRY/NAME && flota image push REGISTRY/NAME"
+        fix += (
+            "; then on a manager: "
+            f"flota service update --image REGISTRY/NAME {shell_words(service.spec.annotations.name)}"
+        )
         if any(mount.source == image for mount in service.spec.task.container.mounts):
             # --image would replace the service's program with the mounted files.
             fix = "make a second node available that the service may run on, or add a manager"

@@ -1,9 +1,8 @@
 """Reports repositories and images that the leader cannot follow, with a remedy for each known cause."""
 
-import shlex
-
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, each_service, whole_swarm
 from flota.manager.store.versions import secret_in_effect
+from flota.model.command_lines import shell_words
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import SOURCE_FAULT_DISK_FULL, SOURCE_FAULT_GIT_CREDENTIALS, SOURCE_FAULT_REGISTRY_LOGIN
@@ -28,10 +27,10 @@ def followed_images(view: View, service: Service) -> Findings:
         return
     name = service.spec.annotations.name
     cause = followed.error
-    fix = f"flota service inspect --pretty {name}"
+    fix = f"flota service inspect --pretty {shell_words(name)}"
     if followed.fault == SOURCE_FAULT_REGISTRY_LOGIN:
         cause = f"access to it is denied: {cause}"
-        fix = f"log in to its registry, then: flota service update --with-registry-auth {name}"
+        fix = f"log in to its registry, then: flota service update --with-registry-auth {shell_words(name)}"
     yield SOURCE_UNREADABLE.problem(service, f"service {name} cannot follow its image: {cause}", fix, part="image")
 
 
@@ -63,6 +62,6 @@ def _new_credentials(view: View, secret: str, flag: str) -> str:
     if in_effect is not None and in_effect.spec.annotations.name != secret:
         # A later version would stay in effect after the first one was replaced.
         return f"rotate secret {secret}, in the dashboard or in the stack that defines it: polling resumes by itself"
-    name = shlex.quote(secret)
+    name = shell_words(secret)
     commands = f"flota secret rm --force {name}; flota secret create {name} FILE"
     return f"replace the token or key, and polling resumes by itself: {commands}"

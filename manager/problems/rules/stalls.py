@@ -23,6 +23,7 @@ from flota.manager.problems.model import (
 )
 from flota.manager.problems.rules.deploys import releasing_stack
 from flota.manager.store import tasks_of
+from flota.model.command_lines import shell_words
 from flota.model.task_states import ORCHESTRATED, is_release, is_terminal, is_wanted
 from flota.model.volumes.volume_moves import is_moving
 from flota.specs.fixes import Fix, offer
@@ -82,14 +83,14 @@ def stalled_update(view: View, service: Service) -> Findings:
     if view.now - last > STALL_TIMEOUT + pause:
         why = f": {message}" if (message := rollout_of(view.store, service, view.now).message) else ""
         text = f"the update of service {name} has made no progress since {utc(last)}{why}"
-        fix = offer(f"flota service explain {name}")
+        fix = offer(f"flota service explain {shell_words(name)}")
         if not is_rolling_back(service):
             fix += _giving_up(view, service)
         yield UPDATE_STALLED.problem(service, text, fix)
     elif slow := next(filter(is_slow_to_listen, view.store.tasks.by("service", service.id)), None):
         hint = port_hint(slow, view.store.tasks.by("service", service.id))
         text = f"{name_of(slow, view.store.nodes.get(slow.node_id))} is {slow.status.error}{hint}"
-        fix = offer(f"flota logs {name}")
+        fix = offer(f"flota logs {shell_words(name)}")
         if way_back(service):
             fix += _giving_up(view, service)
         yield UPDATE_STALLED.problem(service, text, fix, part="ports", severity=ADVICE)
@@ -98,8 +99,8 @@ def stalled_update(view: View, service: Service) -> Findings:
 def _giving_up(view: View, service: Service) -> Fix:
     """Return the last step of a stalled update's fix."""
     if stack := releasing_stack(view, service):
-        return "; to give the release up: " + offer(f"flota stack abort {stack}")
-    return "; to give the update up: " + offer(f"flota service rollback {service.spec.annotations.name}")
+        return "; to give the release up: " + offer(f"flota stack abort {shell_words(stack)}")
+    return "; to give the update up: " + offer(f"flota service rollback {shell_words(service.spec.annotations.name)}")
 
 
 @each_service
@@ -110,8 +111,8 @@ def update_without_release(view: View, service: Service) -> Findings:
     if (stack is None or not is_active(stack.release)) and view.now - _stalled_since(view, service)[0] > STALL_TIMEOUT:
         name = service.spec.annotations.name
         text = f"the update of service {name} waits for a release of its stack that has ended"
-        fix = "to go on, which stops old tasks: " + offer(f"flota service promote {name}")
-        fix += "; to give the update up: " + offer(f"flota service rollback {name}")
+        fix = "to go on, which stops old tasks: " + offer(f"flota service promote {shell_words(name)}")
+        fix += "; to give the update up: " + offer(f"flota service rollback {shell_words(name)}")
         yield UPDATE_STALLED.problem(service, text, fix)
 
 
@@ -131,7 +132,7 @@ async def stalled_deploys(view: View) -> AsyncFindings:
         if view.now - last > STALL_TIMEOUT + waits:
             text = f"the deploy of stack {run.stack} has made no progress since {utc(last)}{why}"
             subject = Subject("stack", run.stack, stack=run.stack)
-            yield DEPLOY_STALLED.problem(subject, text, f"flota stack ps {run.stack}")
+            yield DEPLOY_STALLED.problem(subject, text, f"flota stack ps {shell_words(run.stack)}")
 
 
 @whole_swarm("stack_run", every=10)
@@ -148,7 +149,9 @@ async def jobs_that_block_commits(view: View) -> AsyncFindings:
                 name = service.spec.annotations.name
                 job = f"the release command of {name}" if is_release(task) else f"job {name}"
                 text = f"stack {run.stack} deploys no commit: it waits for {job}, which has run since {utc(since)}"
-                fix = offer(f"flota logs {name}") + f"; if it hangs: flota task kill {task.id}"
+                fix = (
+                    offer(f"flota logs {shell_words(name)}") + f"; if it hangs: flota task kill {shell_words(task.id)}"
+                )
                 yield DEPLOY_STALLED.problem(Subject("stack", run.stack, stack=run.stack), text, fix, part=name)
 
 
@@ -187,7 +190,9 @@ def stalled_drain(view: View, node: Node) -> Findings:
     others = f" and {len(left) - 1} more" if len(left) > 1 else ""
     text = f"node {node_name(node)} is drained, but still runs a task of service {first}{others}"
     # The number of remaining tasks is the episode, so each task that leaves restarts the grace period.
-    yield DRAIN_STALLED.problem(node, text, offer(f"flota service explain {first}"), episode=str(len(left)))
+    yield DRAIN_STALLED.problem(
+        node, text, offer(f"flota service explain {shell_words(first)}"), episode=str(len(left))
+    )
 
 
 def _is_stopping(task: Task, now: float) -> bool:

@@ -4,6 +4,7 @@ from flota.manager.dispatcher.images.service_copies import standbys
 from flota.manager.eligibility.eligibility import next_task, why_excluded
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, whole_swarm
 from flota.manager.volumes.copies.plan import groups, is_ready
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
 from flota.specs.volumes.copies import is_copied
@@ -55,10 +56,11 @@ def _problem(service: Service, node: Node, excluded: str, image_error: str) -> P
     elif image_error:
         reason = f"it lacks an image: {image_error}"
         fix = (
-            f"remove the cause, or log in to the registry again; then: flota service update --with-registry-auth {name}"
+            "remove the cause, or log in to the registry again; then: "
+            f"flota service update --with-registry-auth {shell_words(name)}"
         )
     elif node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
-        reason, fix = "it is not active", offer(f"flota node update --availability active {hostname}")
+        reason, fix = "it is not active", offer(f"flota node update --availability active {shell_words(hostname)}")
         is_maintenance = True
     else:
         return None

@@ -3,11 +3,10 @@
 worker/cluster/take_overs.py reports Docker's side.
 """
 
-import shlex
-
 from flota.base import conditions
 from flota.integrations.take_over_journal import LAST_COPY
 from flota.manager.problems.model import CRITICAL, Code, Findings, View, each_node
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
@@ -41,7 +40,7 @@ def unfinished_take_overs(view: View, node: Node) -> Findings:
             state = "may run on outdated data" if is_deployed else "is down"
             text = f"project {project} {state}: its {condition.cause} on node {name} is unfinished"
             ways = "choose whose data to keep" if is_deployed else "repeat that command, or return to Docker"
-            fix = f"{ways}, on {name}: flota stack hand-back {shlex.quote(project)}"
+            fix = f"{ways}, on {name}: flota stack hand-back {shell_words(project)}"
             yield TAKE_OVER_UNFINISHED.problem(node, text, fix, part=project)
         elif node.status.state != NodeState.NODE_STATE_DOWN:
             yield TAKE_OVER_UNFINISHED.undecided(node, project)

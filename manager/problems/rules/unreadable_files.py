@@ -1,7 +1,6 @@
 """The problem of a volume with a file that its node cannot read."""
 
 import os
-import shlex
 from collections.abc import Iterator
 
 from flota.manager.clock import seconds
@@ -9,6 +8,7 @@ from flota.manager.homes.states import lineages
 from flota.manager.problems.model import CRITICAL, Code, Findings, View, each_node, utc
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.copies import plan, promotion
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import NodeState, Volume
@@ -38,7 +38,7 @@ def unreadable_files(view: View, node: Node) -> Findings:
             continue
         home = next((home for home in homes if home.node_id == node.id), None)
         first, *others = volume.unreadable_files
-        files = _quoted(first) + (f" and {len(others)} more" if others else "")
+        files = shell_words(os.fsdecode(first)) + (f" and {len(others)} more" if others else "")
         text = f"volume {volume.name} on {node_name(node)} has an I/O error: it cannot read {files}"
         subject = node if home is None else volume_subject(view, home)
         fix = "; or ".join(_remedies(view, node, volume, home))
@@ -50,7 +50,7 @@ def _remedies(view: View, node: Node, volume: Volume, home: VolumeHome | None) -
     if home is not None:
         for copy in home.copies:
             if plan.is_ready(view.store.nodes.get(copy.node_id)) and not promotion.why_no_start(home, copy, view.store):
-                command = f"flota volume promote --node {copy.hostname} {volume.name}"
+                command = f"flota volume promote --node {shell_words(copy.hostname, volume.name)}"
                 yield f"go on from the copy of {utc(seconds(copy.taken_at))}: {command}"
                 break
     if not lineages.has_writable_volumes(node):
@@ -63,20 +63,11 @@ def _remedies(view: View, node: Node, volume: Volume, home: VolumeHome | None) -
     ]
     if statuses and not volume.options:
         newest = max(statuses, key=lambda status: seconds(status.last.time))
-        options = f"--in-place{' --set' * bool(newest.last.other_volumes)} --from {newest.target}"
-        command = f"flota volume backup restore {options} --node {node_name(node)} {volume.name}"
+        options = f"--in-place{' --set' * bool(newest.last.other_volumes)} --from {shell_words(newest.target)}"
+        command = f"flota volume backup restore {options} --node {shell_words(node_name(node), volume.name)}"
         yield f"restore the backup of {utc(seconds(newest.last.time))}: {command}"
-    path = _quoted(os.path.join(os.fsencode(volume.mountpoint), volume.unreadable_files[0]))
+    path = shell_words(os.path.join(volume.mountpoint, os.fsdecode(volume.unreadable_files[0])))
     if volume.options or volume.unreadable_files[0] == b"." or len(path) > _MAX_QUOTED_PATH:
         yield "replace or delete the file"
     else:
         yield f"give the file up, on {node_name(node)}: rm -r {path}"
-
-
-def _quoted(path: bytes) -> str:
-    """Return a path as a shell reads it. A problem's text keeps neither control characters nor runs of spaces."""
-    text = os.fsdecode(path)
-    if text.isprintable() and "  " not in text:
-        return shlex.quote(text)
-    plain = frozenset(range(0x21, 0x7F)) - frozenset(b"'\\")
-    return "$'" + "".join(chr(byte) if byte in plain else f"\\x{byte:02x}" for byte in path) + "'"

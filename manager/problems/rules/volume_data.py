@@ -1,18 +1,18 @@
 """Problems of volumes whose data is not where a task expects it."""
 
-import shlex
-
 from flota.manager.homes.placement import bind_homes, homes
 from flota.manager.homes.placement.lost_volumes import Cause
 from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
+from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
+from flota.specs.syntax.pairs import join_fields
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import ContainerStatus, NodeAvailability, NodeState, TaskState
 
@@ -126,9 +126,9 @@ def awaited_bind_sources(view: View, service: Service) -> Findings:
             fix = Fix(f"copy it to the same path on a node that may run the service, or let it run on {hostname} again")
             node = store.nodes.get(left[0].node_id)
             if node is not None and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
-                fix += ": " + offer(f"flota node update --availability active {hostname}")
+                fix += ": " + offer(f"flota node update --availability active {shell_words(hostname)}")
             else:
-                fix += "; see: " + offer(f"flota service explain {name}")
+                fix += "; see: " + offer(f"flota service explain {shell_words(name)}")
             yield BIND_SOURCE_MISSING.problem(service, text, fix)
             return
 
@@ -151,7 +151,8 @@ def split_volumes(view: View, service: Service) -> Findings:
             )
             fix = (
                 "use shared storage, or on-loss=empty for a cache; or keep the replicas with the data: "
-                f"flota service update --constraint-add node.hostname=={min(map(node_name, holders))} {name}"
+                "flota service update --constraint-add "
+                f"node.hostname=={shell_words(min(map(node_name, holders)), name)}"
             )
             yield SPLIT.problem(service, text, fix, part=volume, severity=ADVICE if home is None else WARNING)
 
@@ -174,7 +175,7 @@ def renamed_volumes(view: View, service: Service) -> Findings:
     name = service.spec.annotations.name
     for (hostname, former), other in sorted(renamed.items()):
         text = f"new tasks of service {name} on {hostname} get {other}, without the data of volume {former}"
-        fix = "give the node its former hostname or label; then: " + offer(f"flota service restart {name}")
+        fix = "give the node its former hostname or label; then: " + offer(f"flota service restart {shell_words(name)}")
         yield NAME_CHANGED.problem(service, text, fix, part=f"{former}@{hostname}")
 
 
@@ -192,7 +193,7 @@ def changed_storage(view: View, node: Node) -> Findings:
     for name, fault in sorted(faults.items()):
         if fault:
             text = f"the storage of volume {name} on {node_name(node)} {fault}"
-            accept = f"flota volume create --accept --node {node_name(node)} {name}"
+            accept = f"flota volume create --accept --node {shell_words(node_name(node), name)}"
             fix = f"mount the right storage; or use it as it is, without any later writes: {accept}"
             if not lineages.has_writable_volumes(node):
                 fix = "repair the disk, and mount it again"
@@ -238,4 +239,5 @@ def _running(view: View, service: Service) -> list[ContainerStatus]:
 
 
 def _how_to_mount(name: str, path: str) -> str:
-    return f"save those files; then: flota service update --mount-add source=VOLUME,target={shlex.quote(path)} {name}"
+    mount = join_fields(["source=VOLUME", f"target={path}"])
+    return f"save those files; then: flota service update --mount-add {shell_words(mount, name)}"

@@ -21,6 +21,7 @@ from flota.manager.problems.rules.failed_writes import WRITE_FAILED, is_needed_t
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.copies.kept_states import is_kept
 from flota.manager.volumes.copies.plan import is_ready
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.kept_names import is_diverged, original_of
@@ -65,12 +66,12 @@ async def other_states(view: View) -> AsyncFindings:
             text = f"volume {home.name} on its home {home.hostname} is behind: {later} has a later state"
             fix = (
                 f"go on from that state, setting aside what only {home.hostname} has: "
-                f"flota volume promote --node {later} {home.name}"
+                f"flota volume promote --node {shell_words(later, home.name)}"
             )
             if _can_accept(home, view.store.nodes.get(home.node_id) or Node()):
                 fix += (
                     f"; or from the home's, setting aside what only {later} has: "
-                    f"flota volume create --accept --node {home.hostname} {home.name}"
+                    f"flota volume create --accept --node {shell_words(home.hostname, home.name)}"
                 )
             yield HOME_BEHIND.problem(volume_subject(view, home), text, fix)
         resumed_at = seconds(home.resumed_at)
@@ -81,7 +82,7 @@ async def other_states(view: View) -> AsyncFindings:
             )
             fix = (
                 "restore a backup if one is later than the snapshot; "
-                f"otherwise: flota problem ack --for 168h --reason restored {WENT_BACK.name} {home.name}"
+                f"otherwise: flota problem ack --for 168h --reason restored {shell_words(WENT_BACK.name, home.name)}"
             )
             yield WENT_BACK.problem(volume_subject(view, home), text, fix, episode=str(home.resumed_epoch))
         for former, remedy in _former_homes(view, home):
@@ -119,7 +120,10 @@ def kept_states(view: View, node: Node) -> Findings:
             size = node.kept_volume_bytes.get(volume.name)
             space = "" if size is None else f" takes {format_size(size)}, and"
             text = f"volume {volume.name} on {node_name(node)}{space} {_content(view, volume)}"
-            fix = f"save what you need from it; then delete it: flota volume rm --node {node_name(node)} {volume.name}"
+            fix = (
+                "save what you need from it; then delete it: "
+                f"flota volume rm --node {shell_words(node_name(node), volume.name)}"
+            )
             if is_needed_to_settle(view, volume):
                 fix = f"keep it until the problem {WRITE_FAILED.name} is settled: it may be the only intact state"
             yield STATE_KEPT.problem(node, text, fix, part=volume.name)

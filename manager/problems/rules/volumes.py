@@ -22,11 +22,13 @@ from flota.manager.problems.model import (
 from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
+from flota.model.command_lines import shell_words
 from flota.model.volumes.volume_moves import is_unfinished
 from flota.specs.fixes import offer
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import TEMPLATE
+from flota.specs.syntax.pairs import join_fields
 from flota.specs.volumes import backup_status
 from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
@@ -162,14 +164,22 @@ async def copies_and_moves(view: View) -> AsyncFindings:
     async for home in each(view.store.volume_homes):
         if home.copy_trouble:
             text = f"the copies of volume {home.name} are behind: {home.copy_trouble}"
-            yield COPIES_BEHIND.problem(volume_subject(view, home), text, f"flota volume inspect {home.name}")
+            yield COPIES_BEHIND.problem(
+                volume_subject(view, home), text, f"flota volume inspect {shell_words(home.name)}"
+            )
         if home.copy_test.error and home.copies and is_wanted_copied(home, view.store):
             text = f"the restore test of the copy of volume {home.name} failed: {home.copy_test.error}"
-            yield COPY_TEST_FAILED.problem(volume_subject(view, home), text, f"flota volume verify {home.name}")
+            yield COPY_TEST_FAILED.problem(
+                volume_subject(view, home), text, f"flota volume verify {shell_words(home.name)}"
+            )
         move = home.move
         if move.cause and move.phase == VolumeMove.PHASE_FAILED:
             text = f"volume {home.name} cannot leave {home.hostname}: {move.error}"
-            show = f"service explain {home.writers[-1]}" if home.writers else f"volume inspect {home.name}"
+            show = (
+                f"service explain {shell_words(home.writers[-1])}"
+                if home.writers
+                else f"volume inspect {shell_words(home.name)}"
+            )
             yield MOVE_FAILED.problem(
                 volume_subject(view, home), text, offer(f"flota {show}") + "; make a node available that can take it"
             )
@@ -221,7 +231,7 @@ async def backups(view: View) -> AsyncFindings:
         kind = "volume" if status.volume else "swarm"
         subject = Subject(kind, status.volume or kind, status.id, owner.stack, owner.muted)
         command = "flota volume backup create" if status.volume else "flota backup create"
-        options = f"--to {status.target} {status.volume}".rstrip()
+        options = shell_words("--to", status.target, *filter(None, [status.volume]))
         fix = offer(f"{command} {options}")
         warning = f"the backup of {backup_status.subject(status)}: {status.warning}"
         if text := backup_status.problem(status):
@@ -247,7 +257,10 @@ def swarm_backup(view: View) -> Findings:
     recovered_from = store.backup_targets.by_name(store.cluster.recovery.target) if store.cluster else None
     if saved and all(one.volume for one in saved) and recovered_from is None:
         text = "the swarm has backups of volumes but no backup of its own, which `flota recover` needs"
-        fix = f"flota backup target update --swarm-backup {DEFAULT_SWARM_BACKUP} {min(one.target for one in saved)}"
+        fix = (
+            f"flota backup target update --swarm-backup {DEFAULT_SWARM_BACKUP} "
+            f"{shell_words(min(one.target for one in saved))}"
+        )
         yield SWARM_BACKUP_MISSING.problem(SWARM, text, fix)
 
 
@@ -260,10 +273,13 @@ async def restore_tests(view: View) -> AsyncFindings:
             text = (
                 f"the restore test of volume {status.volume} from {status.target} failed: {status.restore_test.error}"
             )
-            place = f" --node {node_name(node)}" if node is not None else ""
+            place = f" --node {shell_words(node_name(node))}" if node is not None else ""
             failure = open_failure(status)
-            options = f"--from {status.target}{place}{' --command COMMAND' if failure and failure.custom else ''}"
-            fix = f"remove the cause, then: flota volume backup verify {options} {status.volume}"
+            options = (
+                "--from "
+                f"{shell_words(status.target)}{place}{' --command COMMAND' if failure and failure.custom else ''}"
+            )
+            fix = f"remove the cause, then: flota volume backup verify {options} {shell_words(status.volume)}"
             subject = Subject("volume", status.volume, status.id, owner.stack, owner.muted)
             yield BACKUP_TEST_FAILED.problem(subject, text, fix)
 
@@ -276,7 +292,10 @@ def volumes_backed_up_apart(view: View, service: Service) -> Findings:
     if plans and len(lasting_volumes(service.spec.task.container.mounts)) > 1 and paths not in sets:
         name = service.spec.annotations.name
         text = f"the volumes at {' and '.join(sorted(paths))} of service {name} are not backed up at one point in time"
-        fix = f"flota service inspect --pretty {name}; give the plans the same target, schedule and time zone"
+        fix = (
+            f"flota service inspect --pretty {shell_words(name)}; give the plans the same target, "
+            "schedule and time zone"
+        )
         yield BACKUP_APART.problem(service, text, fix)
 
 
@@ -291,7 +310,8 @@ def unprotected_volumes(view: View, service: Service) -> Findings:
         if _is_local(mount) and not is_copied(mount) and saved.isdisjoint(("", mount.target)):
             volume = TEMPLATE.sub(lambda found: name if found[1] == "Service.Name" else "*", mount.source)
             text = f"volume {volume} of service {name} has neither a copy nor a backup"
-            fix = f"flota service update --backup-add path={mount.target},to=TARGET,schedule=@daily {name}"
+            plan = join_fields([f"path={mount.target}", "to=TARGET", "schedule=@daily"])
+            fix = f"flota service update --backup-add {shell_words(plan, name)}"
             yield UNPROTECTED.problem(service, text, fix, part=mount.target)
 
 

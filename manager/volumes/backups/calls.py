@@ -25,6 +25,7 @@ from flota.manager.volumes.backups.passwords import store_target
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
 from flota.manager.volumes.backups.series import on_request, planned, running_task
 from flota.manager.volumes.copies.plan import is_ready, why_no_failover
+from flota.model.command_lines import shell_words
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import SpecError
@@ -359,7 +360,7 @@ def _check_no_copy(tables: ReadTables, name: str) -> None:
     for node in tables.nodes.by("volume", f"{name}.copy") if tables.volume_homes.by("name", name) else ():
         raise AlreadyExists(
             f"volume {name} has a copy on {node.description.hostname}: go on from it with `flota volume promote "
-            f"{name}`, restore under another name, or first remove {name}.copy"
+            f"{shell_words(name)}`, restore under another name, or first remove {name}.copy"
         )
 
 

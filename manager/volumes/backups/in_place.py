@@ -25,6 +25,7 @@ from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.handover.groups import Group, groups_on
 from flota.manager.volumes.handover.readers import is_global_reader, replace_readers
 from flota.manager.volumes.handover.writers import replace_tasks
+from flota.model.command_lines import shell_words
 from flota.model.ids import new_id
 from flota.model.task_states import is_terminal
 from flota.model.volumes.volume_moves import is_unfinished
@@ -146,7 +147,7 @@ def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
         if any(home.writers for home in stored) and all(home.node_id != node.id for home in stored):
             raise FailedPrecondition(f"volume {name} of the set is on {stored[0].hostname}, not on {node_name(node)}")
         if name not in reported:
-            command = f"flota volume create --node {node_name(node)} {name}"
+            command = f"flota volume create --node {shell_words(node_name(node), name)}"
             raise FailedPrecondition(f"volume {name} of the set is missing: first run `{command}`")
         if reported[name].options:
             raise FailedPrecondition(
@@ -159,7 +160,7 @@ def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
             if not (follows or is_terminal(task) or is_global_reader(task, names, tables)):
                 service = task.service_annotations.name
                 raise FailedPrecondition(
-                    f"several tasks may write to volume {name}: first run `flota service stop {service}`"
+                    f"several tasks may write to volume {name}: first run `flota service stop {shell_words(service)}`"
                 )
 
 

@@ -6,6 +6,7 @@ from flota.manager.homes.placement import homes
 from flota.manager.homes.placement.users import is_written_alone, services_naming
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
+from flota.model.command_lines import shell_words
 from flota.model.volumes.volume_moves import is_unfinished
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.node_names import node_name
@@ -45,7 +46,7 @@ def for_import(start: ImportStart, tables: ReadTables) -> Node:
     here = node_name(node)
     for home in stored:
         if tables.nodes.get(home.node_id) is None or homes.is_missing(home, tables):
-            command = f"flota volume create --accept --node {here} {name}"
+            command = f"flota volume create --accept --node {shell_words(here, name)}"
             raise FailedPrecondition(f"volume {name} was lost with {home.hostname}: first run `{command}`")
     services = services_of(name, node, tables)
     is_per_node = bool(services) and not any(is_written_alone(name, service) for service in services)

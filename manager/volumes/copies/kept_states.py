@@ -13,6 +13,7 @@ from flota.manager.store import Event, ReadTables, Store, Transaction
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.handover.faults import is_lack_of_space
+from flota.model.command_lines import shell_words
 from flota.model.volumes.volume_moves import recorded_serial
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name
@@ -85,7 +86,7 @@ def with_kept_states(error: Exception, node_id: str, tables: ReadTables) -> str:
     listed = ", ".join(f"{name} ({format_size(sizes[name])})" if name in sizes else name for name in names[:_MAX_NAMED])
     if len(names) > _MAX_NAMED:
         listed += f" and {len(names) - _MAX_NAMED} more"
-    command = f"flota volume rm --node {node_name(node)} {names[0]}"
+    command = f"flota volume rm --node {shell_words(node_name(node), names[0])}"
     return f"{error}; it keeps {listed}: save what you need, then free space with `{command}`"
 
 

@@ -20,6 +20,7 @@ from flota.manager.volumes.copies import last_writes, later_states, plan, promot
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.manager.volumes.handover.groups import group_of
+from flota.model.command_lines import shell_words
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Node, VolumeHome
@@ -155,13 +156,13 @@ class Copies(KeyedController[_Key]):
             text = (
                 f"its home {group.homes[0].hostname} has shut down; a copy is promoted unless it returns by "
                 f"{time.strftime('%Y-%m-%d %H:%M:%S UTC', time.gmtime(deadline))}, "
-                f"or at once with `flota volume promote {group.homes[0].name}`"
+                f"or at once with `flota volume promote {shell_words(group.homes[0].name)}`"
             )
         if promotion.awaits_daemon(group, self._store) and (text or self._has_outlasted_lease(group)):
             text = (
                 f"flota on its home {group.homes[0].hostname} is stopped, locked or restarting; the volume waits while "
                 f"that machine answers, or goes on without its last writes with "
-                f"`flota volume promote {group.homes[0].name}`"
+                f"`flota volume promote {shell_words(group.homes[0].name)}`"
             )
         elif refusal := self._refusals.get(group.key):
             text = f"its home is lost, and no copy is promoted: {refusal}"

@@ -19,6 +19,7 @@ from flota.manager.volumes.handover.commit import hand_over
 from flota.manager.volumes.handover.groups import group_of
 from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.leases import rules as leases
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_terminal, task_name
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.task_templates import expand
@@ -176,7 +177,7 @@ def explain_vanished_copies(homes: Sequence[VolumeHome], tables: ReadTables) -> 
     if all(lineages.left_behind(home, node) is not None for home in homes):
         text += (
             f"; or go on from the volume that a failover has left on {copies[0].hostname}, without all writes since "
-            f"that failover, with `flota volume promote {homes[0].name}`"
+            f"that failover, with `flota volume promote {shell_words(homes[0].name)}`"
         )
     return text
 
@@ -237,14 +238,14 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
     """
     promotion = choose([current(home, tables) for home in group.homes], tables)
     name, copy = group.homes[0].name, promotion.copy
-    advice = f"`flota volume promote {name}` goes on from the copy"
+    advice = f"`flota volume promote {shell_words(name)}` goes on from the copy"
     if promotion.writers:
         raise FailedPrecondition(f"{task_name(promotion.writers[0])} has no lease, and may still write; {advice}")
     for later in (home.later_states for home in group.homes):
         if later and all(state.node_id != copy.node_id for state in later):
             raise FailedPrecondition(
                 f"{later[0].hostname} has a later state than the copy; "
-                f"`flota volume promote --node {later[0].hostname} {name}` goes on from that state"
+                f"`flota volume promote --node {shell_words(later[0].hostname, name)}` goes on from that state"
             )
     if why := why_no_start(group.homes[0], copy, tables):
         raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service: {why}; {advice}")

@@ -13,6 +13,7 @@ from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.readers import is_global_reader
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_one_off
 from flota.model.volumes.volume_moves import is_moving, newest_state, recorded_serial
 from flota.specs.services.task_templates import expand
@@ -184,7 +185,7 @@ def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> s
             return f"volume {name} is used by {user}, which cannot move with it"
     for home in group.homes:
         if fault := lineages.fault(home, tables.nodes.get(home.node_id) or Node()):
-            advice = f"; `flota volume promote {home.name}` goes on from a copy" if home.copies else ""
+            advice = f"; `flota volume promote {shell_words(home.name)}` goes on from a copy" if home.copies else ""
             return f"the storage of volume {home.name} {fault}{advice}"
         if is_before_copy(source.volumes[home.name], newest_state(home)):
             return f"volume {home.name} is older there than its copy, which it would replace"

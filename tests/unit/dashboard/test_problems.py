@@ -88,6 +88,13 @@ async def test_a_command_that_is_only_in_the_text_of_a_fix_gets_no_button(routed
     assert not Forms(await routed.get("/")).by_button
 
 
+@pytest.mark.parametrize(("name", "count"), [("'w1'", 1), ("w'1", 0)])
+async def test_a_button_reads_its_command_as_a_shell_does(routed: Site, report, name: str, count: int):
+    await report(problem("node", "w1", fix=f"flota node rm {name}"))
+    await log_in(routed, "ada", "admin")
+    assert len(Forms(await routed.get("/")).by_button) == count
+
+
 async def test_remedies_are_offered_by_role_and_stack(routed: Site, report):
     await report(
         problem("node", "w1", fix="start it; if it is gone: flota node rm w1"),

@@ -23,6 +23,7 @@ from flota.manager.scheduler.candidates import Zone
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.placement import Group
 from flota.manager.store import ReadTables
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Service, Task
 
@@ -71,7 +72,7 @@ class Move:
     @property
     def command(self) -> str:
         """The command that makes a move with a volume."""
-        return f"flota volume move {self.volume} {node_name(self.target.node)}"
+        return f"flota volume move {shell_words(self.volume, node_name(self.target.node))}"
 
 
 async def plan(requests: Iterable[Request], tables: ReadTables, snapshot: NodeSnapshot, now: float) -> list[Move]:

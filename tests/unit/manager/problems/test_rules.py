@@ -1,6 +1,9 @@
 """Tests the problem rules against a store. tests/cluster/problems causes the same problems with real daemons."""
 
+import asyncio
+import json
 import re
+import subprocess
 import time
 from dataclasses import replace
 from datetime import timedelta
@@ -16,6 +19,7 @@ from flota.manager.problems.model import CRITICAL, Subject
 from flota.manager.problems.tracker import Tracker
 from flota.specs.notifications import TOPICS
 from flota.specs.problems import by_urgency, is_alarm, severity_word, state_word
+from flota.specs.syntax.pairs import split_fields
 from flota.v1.objects_pb2 import Network, Service, Task, VolumeHome
 from flota.v1.problems_pb2 import Acknowledgement
 from flota.v1.stack_pb2 import StackRun
@@ -481,6 +485,19 @@ async def test_an_unprotected_volume_is_named_without_its_template(swarm, source
     await swarm.add(f'task {{ container {{ mounts {{ type: TYPE_VOLUME source: "{source}" target: "/d" }} }} }}')
     (line,) = await swarm.said("volume-unprotected")
     assert f"volume {shown} of service web has" in line
+
+
+@pytest.mark.parametrize("target", ["/d", "/d/$(touch ran)", '/it\'s, "a" `touch ran`', "/a  b\tc"])
+async def test_pasted_advice_passes_the_target_of_a_mount_on_unchanged(swarm, tmp_path, target):
+    mount = f'type: TYPE_VOLUME source: "db" target: {json.dumps(target)}'
+    await swarm.add(f"task {{ container {{ mounts {{ {mount} }} }} }}")
+    (line,) = await swarm.said("volume-unprotected")
+    script = f"flota() {{ printf '%s\\0' \"$@\"; }}; {line.partition(' → ')[2]}"
+    output = await asyncio.to_thread(subprocess.check_output, ["bash", "-c", script], cwd=tmp_path, text=True)
+    *words, plan, name = output.split("\0")[:-1]
+    assert (words, name) == (["service", "update", "--backup-add"], "web")
+    assert split_fields(plan) == [f"path={target}", "to=TARGET", "schedule=@daily"]
+    assert not (tmp_path / "ran").exists()
 
 
 @pytest.mark.parametrize(("progress", "count"), [({}, 0), ({"m1": 900}, 0), ({"m1": 870}, 1), ({"other": 0}, 0)])
