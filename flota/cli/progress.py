@@ -20,6 +20,7 @@ from flota.client.errors import NotConverged
 from flota.client.lines import FailureReport
 from flota.client.session import Session
 from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
+from flota.model.command_lines import shell_words
 from flota.specs.services.convergence import Progress, TaskLine
 from flota.specs.wording import brief, readable
 from flota.v1.objects_pb2 import Service, Task
@@ -199,7 +200,7 @@ async def wait_for(
     try:
         await waiter.run()
     except asyncio.CancelledError:
-        continue_in_background(hint or f"flota service ps {services[0].spec.annotations.name}")
+        continue_in_background(hint or f"flota service ps {shell_words(services[0].spec.annotations.name)}")
         raise
     except NotConverged as failure:
         report = failure.report

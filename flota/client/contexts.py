@@ -17,6 +17,7 @@ from typing import NamedTuple
 from flota.client import target_selection
 from flota.client.addresses import address_of
 from flota.client.errors import ClientError, Conflict, InvalidInput, Missing
+from flota.model.command_lines import shell_words
 
 DEFAULT = target_selection.DEFAULT_CONTEXT
 current = target_selection.current_context
@@ -61,7 +62,9 @@ def check_name(name: str) -> None:
 def check_free(name: str) -> None:
     """Raise Conflict if the name is taken, or InvalidInput if it is invalid."""
     if name == DEFAULT or (_directory(name) / _FILE).exists():
-        raise Conflict(f"context {name} exists: choose another name, or remove it (flota context rm {name})")
+        raise Conflict(
+            f"context {name} exists: choose another name, or remove it (flota context rm {shell_words(name)})"
+        )
 
 
 def _directory(name: str) -> Path:
@@ -86,7 +89,9 @@ def load(name: str) -> Context:
     except FileNotFoundError:
         raise _missing(name) from None
     except (ValueError, KeyError, TypeError, RecursionError, InvalidInput) as error:
-        raise ClientError(f"{path} is damaged ({error}): flota context rm --force {name}, and add it again") from None
+        raise ClientError(
+            f"{path} is damaged ({error}): flota context rm --force {shell_words(name)}, and add it again"
+        ) from None
     return Context(name, tuple(hosts), tuple(learned), str(stored.get("swarm", "")), str(stored.get("sso", "")))
 
 

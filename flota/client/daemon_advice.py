@@ -4,10 +4,10 @@ Sessions import this at once, because an upgrade deletes the files of a running 
 """
 
 import os
-import shlex
 import sys
 
 from flota.client.addresses import DEFAULT_HOST
+from flota.model.command_lines import shell_words
 
 # The unit of `flota setup`, and that of the Debian package.
 _UNITS = ("etc/systemd/system/flota.service", "usr/lib/systemd/system/flota.service")
@@ -16,7 +16,7 @@ _UNITS = ("etc/systemd/system/flota.service", "usr/lib/systemd/system/flota.serv
 def own_program(prefix: str = sys.prefix) -> str:
     """Return the command that runs this flota, also with sudo, which ignores the user's PATH."""
     launcher = f"{os.path.dirname(prefix)}/tools/flota"
-    return shlex.quote(launcher if os.path.isfile(launcher) else f"{prefix}/bin/flota")
+    return shell_words(launcher if os.path.isfile(launcher) else f"{prefix}/bin/flota")
 
 
 def how_to_start(host: str, root: str = "") -> str:

@@ -17,6 +17,7 @@ from flota.client.daemon_advice import how_to_get_access, how_to_start
 from flota.client.errors import ClientError, Conflict, Forbidden, Missing, NodeOnly, Refused, Unavailable, status_of
 from flota.client.lines import error_line
 from flota.client.targets import Target, target_of
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     import asyncio
@@ -180,7 +181,10 @@ class Session:
 
             if why := expiry_of(self.credentials.certificate):
                 if (context := self.target.context) is not None and context.sso:
-                    return Forbidden(f"{why}: log in again (flota context add {context.name} --sso {context.sso})")
+                    return Forbidden(
+                        f"{why}: log in again (flota context add {shell_words(context.name)} --sso "
+                        f"{shell_words(context.sso)})"
+                    )
                 return Forbidden(f"{why}: ask an admin for an invitation (flota user invite), or for new credentials")
         return failure
 

@@ -7,7 +7,6 @@ copied and the user supplies the secrets.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -19,6 +18,7 @@ from flota.docker_api.migration_data import NO_NODE, Hold, VolumesHere, hold_of
 from flota.docker_api.migration_differences import differences
 from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
+from flota.model.command_lines import shell_words
 from flota.model.routes.reverse_proxy import place_of
 from flota.rpc.errors import FlotaError
 from flota.specs.errors import SpecError
@@ -291,7 +291,7 @@ def _service_notes(service: ServiceSpec, source: DockerSwarm, here: ThisSwarm) -
     ]
     if _is_local_image(image := service.task.container.image, source):
         notes.append(
-            f"its image may be only in Docker; to copy it: docker save {shlex.quote(image)} | flota image load"
+            f"its image may be only in Docker; to copy it: docker save {shell_words(image)} | flota image load"
         )
     return notes
 
@@ -313,7 +313,7 @@ def _labels(nodes: list[Json]) -> list[str]:
         hostname = (node.get("Description") or {}).get("Hostname", "")
         if labels:
             flags = (word for key, value in sorted(labels.items()) for word in ("--label-add", f"{key}={value}"))
-            found.append(shlex.join(["flota", "node", "update", *flags, hostname]))
+            found.append(shell_words("flota", "node", "update", *flags, hostname))
     return found
 
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import posixpath
 import re
-import shlex
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import NamedTuple
 
 from flota.docker_api.docker_swarm import DockerSwarm, Json
+from flota.model.command_lines import shell_words
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.volumes.writers import data_binds, lasting_volumes
@@ -85,7 +85,7 @@ def _script(holds: Mapping[str, Hold]) -> list[str]:
 
 
 def _start_command(service: str) -> str:
-    return shlex.join(["flota", "service", "start", service])
+    return shell_words("flota", "service", "start", service)
 
 
 def hold_of(spec: ServiceSpec, service_id: str, source: DockerSwarm, volumes_here: VolumesHere) -> Hold:
@@ -158,7 +158,7 @@ def _hold_for_volume(hold: Hold, mount: Mount, source: DockerSwarm, volumes_here
 def _import_command(name: str, volume: Json, source: DockerSwarm, *, replaces: bool) -> str:
     default = posixpath.join(source.info.get("DockerRootDir") or "/var/lib/docker", "volumes", name, "_data")
     flags = ["--replace"] if replaces else []
-    return shlex.join(["flota", "volume", "import", *flags, name, volume.get("Mountpoint") or default])
+    return shell_words("flota", "volume", "import", *flags, name, volume.get("Mountpoint") or default)
 
 
 def _import_remarks(name: str, volume: Json, source: DockerSwarm) -> Iterator[str]:
@@ -177,7 +177,7 @@ def _import_remarks(name: str, volume: Json, source: DockerSwarm) -> Iterator[st
 def _create_command(name: str, options: Mapping[str, str]) -> str:
     """The command for a volume that only names other storage, such as an NFS export. Passwords are left out."""
     shown = (_PASSWORD.sub(r"\1=PASSWORD", f"{key}={value}") for key, value in sorted(options.items()))
-    return shlex.join(["flota", "volume", "create", *(word for option in shown for word in ("--opt", option)), name])
+    return shell_words("flota", "volume", "create", *(word for option in shown for word in ("--opt", option)), name)
 
 
 def _stop_writers(mount: Mount, source: DockerSwarm) -> Iterator[str]:
@@ -197,7 +197,7 @@ def _stop_writers(mount: Mount, source: DockerSwarm) -> Iterator[str]:
         if any(
             _is_within(other.get("Type", ""), other.get("Name") or other.get("Source", ""), mount) for other in writable
         ):
-            name = shlex.quote((container.get("Names") or [container.get("Id", "")])[0].lstrip("/"))
+            name = shell_words((container.get("Names") or [container.get("Id", "")])[0].lstrip("/"))
             yield f"docker update --restart no {name} && docker stop {name}"
 
 
@@ -231,11 +231,11 @@ def _stop_service(spec: Json) -> Iterator[str]:
     name = spec.get("Name", "")
     mode = spec.get("Mode") or {}
     if "Global" in mode or "GlobalJob" in mode:
-        yield shlex.join(["docker", "service", "update", "--detach", "--constraint-add", NO_NODE, name])
+        yield shell_words("docker", "service", "update", "--detach", "--constraint-add", NO_NODE, name)
     else:
-        yield shlex.join(["docker", "service", "scale", "--detach", f"{name}=0"])
+        yield shell_words("docker", "service", "scale", "--detach", f"{name}=0")
     # Neither command waits for a container's exit, before which a database still writes.
-    label = shlex.quote(f"label={_SERVICE_LABEL}={name}")
+    label = shell_words(f"label={_SERVICE_LABEL}={name}")
     # In a pipe, a failure of `docker ps` would go unnoticed.
     yield f"running=$(docker ps -q --filter {label}) && echo $running | xargs -r docker wait"
 

@@ -1,7 +1,6 @@
 """The `flota lab` commands, which call Lab. Errors are printed as one line."""
 
 import os
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -11,6 +10,7 @@ import click
 
 from flota.base.repeated_options import warn_of_repeats
 from flota.lab import Lab, LabError, NoSuchLab, layout, machine
+from flota.model.command_lines import shell_words
 
 _NAME = click.option("--name", default="lab", show_default=True, help="The lab.")
 
@@ -78,7 +78,7 @@ def up(
         click.echo(f"{dim}· {line} ({time.monotonic() - start:.1f} s){reset}")
 
     one = Lab.up(name, managers, workers, load, swarm=not no_swarm, subnet=subnet, sites=site, say=say)
-    option = "" if name == "lab" else f"--name {name} "
+    option = "" if name == "lab" else f"--name {shell_words(name)} "
     _table([("NODE", "ADDRESS", "ROLE"), *((node.name, node.address, _role(node.name)) for node in one.nodes.values())])
     attempts = [
         (f"flota lab exec {option}m1 -- flota {'info' if no_swarm else 'node ls'}", "a command on a node"),
@@ -89,7 +89,7 @@ def up(
     if len(one.nodes) > 1:
         last = list(one.nodes)[-1]
         attempts += [
-            (f"flota lab kill {option}{last}", f"{last} loses power (start boots it again)"),
+            (f"flota lab kill {option}{shell_words(last)}", f"{last} loses power (start boots it again)"),
             (f"flota lab partition {option}m1", "m1 is cut off from the others (heal ends it)"),
         ]
     attempts.append((f"flota lab down {option}".rstrip(), "remove it all"))
@@ -204,7 +204,7 @@ def heal(name: str) -> None:
 def env(name: str, node: str) -> None:
     """Print the variables that point flota and docker at a node: eval "$(flota lab env m1)"."""
     for variable, value in Lab.find(name).node(node).environment().items():
-        click.echo(f"export {variable}={shlex.quote(value)}")
+        click.echo(f"export {variable}={shell_words(value)}")
 
 
 @lab.command()

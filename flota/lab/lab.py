@@ -28,6 +28,7 @@ from flota.lab import busybox, cgroups, layout, machine, network, routers
 from flota.lab.errors import LabError, NoSuchLab
 from flota.lab.init import Boot
 from flota.lab.sites import HOME, Site, ports_of
+from flota.model.command_lines import shell_words
 from flota.worker.runtime import cgroup_tuning
 
 if TYPE_CHECKING:
@@ -61,7 +62,9 @@ class LabNode:
         """The host PID of the node's init process. Raises LabError if the node is down."""
         pid = self._find()
         if pid is None:
-            raise LabError(f"node {self.name} of lab {self._lab} is down (flota lab start {self.name} boots it)")
+            raise LabError(
+                f"node {self.name} of lab {self._lab} is down (flota lab start {shell_words(self.name)} boots it)"
+            )
         return pid
 
     @property
@@ -302,9 +305,13 @@ class Lab:
         """Give the node's home router a new public address, and return it. Raises LabError."""
         site = self.node(node).site
         if site is None or site.kind != HOME:
-            raise LabError(f"node {node} is behind no home router (flota lab up --site home={node} has it so)")
+            raise LabError(
+                f"node {node} is behind no home router (flota lab up --site home={shell_words(node)} has it so)"
+            )
         if (pid := machine.find(self.name).get(site.router)) is None:
-            raise LabError(f"the router of node {node} is gone (flota lab down --name {self.name} removes the rest)")
+            raise LabError(
+                f"the router of node {node} is gone (flota lab down --name {shell_words(self.name)} removes the rest)"
+            )
         return routers.renumber(pid, site)
 
     def heal(self) -> None:
@@ -331,7 +338,9 @@ class Lab:
     def _switch(self) -> int:
         pid = machine.find(self.name).get(layout.SWITCH)
         if pid is None or self.plan is None:
-            raise LabError(f"lab {self.name} is incomplete (flota lab down --name {self.name} removes what is left)")
+            raise LabError(
+                f"lab {self.name} is incomplete (flota lab down --name {shell_words(self.name)} removes what is left)"
+            )
         return pid
 
     @contextmanager

@@ -20,6 +20,7 @@ from flota.base.processes import blocking_programs
 from flota.lab import cgroups
 from flota.lab.errors import LabError
 from flota.lab.sites import Site, host_number, parse
+from flota.model.command_lines import shell_words
 
 RUN = Path("/run/flota-lab")
 STATE = Path("/var/lib/flota-lab")
@@ -156,7 +157,7 @@ def claim(
     """Reserve the name and a subnet (by default a free one). Raises LabError if either is taken."""
     with machine_lock():
         if lab in names():
-            raise LabError(f"lab {lab} is there already (flota lab down --name {lab} removes it)")
+            raise LabError(f"lab {lab} is there already (flota lab down --name {shell_words(lab)} removes it)")
         plan = Plan(managers, workers, _asked_subnet(subnet) if subnet else _free_subnet(), command, sites)
         parse(sites, plan.names)
         run_directory(lab).mkdir(parents=True)

@@ -15,6 +15,7 @@ from contextlib import suppress
 
 import structlog
 
+from flota.model.command_lines import shell_words
 from flota.model.networks.node_addresses import ORIGINAL_WITHIN
 from flota.model.networks.node_reach import is_hidden
 from flota.node import addresses, clone
@@ -186,7 +187,7 @@ def faults(node: Node) -> list[InfoResponse.AddressFault]:
     found = [
         InfoResponse.AddressFault(
             cause=f"this node's address {host} is gone from {interface}, and it is not clear which one replaces it",
-            remedy=f"put it back, or name the new one: flota swarm join {flag} ADDRESS {manager}",
+            remedy=f"put it back, or name the new one: flota swarm join {shell_words(flag, 'ADDRESS', manager)}",
         )
         for host, (flag, interface) in node.missing_addresses.items()
     ]
@@ -199,7 +200,7 @@ def faults(node: Node) -> list[InfoResponse.AddressFault]:
             InfoResponse.AddressFault(
                 cause=f"the managers know this node at {known}, but its address is {record.data_path_address}",
                 remedy="does another node have that address? If not, tell this node where the managers are: "
-                f"flota swarm join {manager}",
+                f"flota swarm join {shell_words(manager)}",
             )
         )
     return found

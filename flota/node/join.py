@@ -21,6 +21,7 @@ from flota.manager.ca.external_root import given_root
 from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
 from flota.manager.operations.rules import check_cluster_spec, check_pools
 from flota.manager.raft.storage import Storage
+from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
 from flota.model.networks.address_ranges import reported
 from flota.node import addresses
@@ -138,7 +139,7 @@ def _of_namesake(session: SessionMessage, other: Peer) -> str:
     return (
         f"the hostname {session.node.description.hostname} is ambiguous: node {other.node_id} at {other.address} "
         "has it too. If this machine replaces that one, run on a manager: "
-        f"flota node replace {other.node_id} {session.node.id}"
+        f"flota node replace {shell_words(other.node_id, session.node.id)}"
     )
 
 

@@ -22,6 +22,7 @@ from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import checked_address
 from flota.cli.volumes import backups
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.rpc.backups import Backup
@@ -197,11 +198,11 @@ async def restore(
         f"The {answer.other_nodes} nodes of the backup come back by themselves when this manager has an address that "
         "they know. Otherwise run this on each of them; its containers keep running:",
         "",
-        f"    flota swarm join {answer.address}",
+        f"    flota swarm join {shell_words(answer.address)}",
         "",
         "Any other machine joins with:",
         "",
-        f"    flota swarm join --token {answer.tokens.worker} {answer.address}",
+        f"    flota swarm join --token {shell_words(answer.tokens.worker, answer.address)}",
         "",
     )
 

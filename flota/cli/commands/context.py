@@ -22,6 +22,7 @@ from flota.client.contexts import Context
 from flota.client.errors import ClientError, Unavailable
 from flota.client.session import connect
 from flota.client.targets import Target, target_of
+from flota.model.command_lines import shell_words
 
 _COLUMNS = (Column("Name", "NAME"), Column("Managers", "MANAGERS"))
 
@@ -145,7 +146,7 @@ def _announce(name: str, use: bool) -> None:
     if use:
         _use(name)
     elif contexts.current() != name:
-        echo(f"To send commands there: flota context use {name}", err=True)
+        echo(f"To send commands there: flota context use {shell_words(name)}", err=True)
 
 
 async def _check_user(target: Target) -> None:

@@ -12,6 +12,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.client import lookup
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Node
@@ -47,7 +48,7 @@ async def replace(session: Session, old: str, new: str | None) -> None:
     if former.status.state != NodeState.NODE_STATE_DOWN:
         raise CommandFailed(f"node {old} is not down: stop its machine first")
     if NodeRole.NODE_ROLE_MANAGER in (former.role, former.spec.desired_role):
-        raise CommandFailed(f"node {old} is a manager: run flota node demote {former.id} first")
+        raise CommandFailed(f"node {old} is a manager: run flota node demote {shell_words(former.id)} first")
 
     def inherit(spec: NodeSpec) -> None:
         spec.annotations.labels.update({**former.spec.annotations.labels, **spec.annotations.labels})

@@ -15,6 +15,7 @@ from flota.cli.failures import OUTPUT_CLOSED, BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Service, Task
@@ -70,7 +71,7 @@ async def run(
     from flota.v1.control_pb2 import CreateRunTaskRequest
 
     if command and command[0] in _OPTIONS:
-        raise BadFlag(f"options go before the service: flota run {command[0]} {service} COMMAND")
+        raise BadFlag(f"options go before the service: flota run {shell_words(command[0], service)} COMMAND")
     if detach and (interactive or tty):
         raise BadFlag("--detach cannot be combined with --interactive or --tty")
     if tty and interactive and not sys.stdin.isatty():

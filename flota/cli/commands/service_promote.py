@@ -12,6 +12,7 @@ from flota.cli.output.screen import echo
 from flota.cli.service.outcome import FollowOptions, change
 from flota.cli.session import Session, with_session
 from flota.client import lookup
+from flota.model.command_lines import shell_words
 
 
 @click.command(cls=Command, examples=["flota service promote web", "flota service promote --step web"])
@@ -49,10 +50,13 @@ async def abort(session: Session, service: str, detach: bool, stall_timeout: flo
     found = await lookup.service(session, service)
     if updates.is_rolling_back(found):
         raise CommandFailed(
-            f"service {service} is already rolling back; for another version: flota service rollback --to N {service}"
+            f"service {service} is already rolling back; for another version: "
+            f"flota service rollback --to N {shell_words(service)}"
         )
     if not found.gate.stage and not updates.is_unfinished(found):
-        raise CommandFailed(f"service {service} has no unfinished update; to go back: flota service rollback {service}")
+        raise CommandFailed(
+            f"service {service} has no unfinished update; to go back: flota service rollback {shell_words(service)}"
+        )
     request = UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS)
     options = FollowOptions(detach, quiet, stall_timeout=stall_timeout)
     await change(session, found, request, service, options, rollback_wanted=True)

@@ -16,6 +16,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.client import lookup
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Service, Task
@@ -50,7 +51,7 @@ async def run(session: Session, service: str, detach: bool, quiet: bool, limit: 
         return
     if not quiet:
         echo(f"Run {name} of {service} has started", err=True)
-    async with wait_limit(limit, f"run {name} of {service}", f"flota service runs {service}"):
+    async with wait_limit(limit, f"run {name} of {service}", f"flota service runs {shell_words(service)}"):
         result = await wait_for_run(session, started)
     if not quiet and (tasks := await tasks_of_run(session, found.id, result)):
         await _show_logs(session, tasks)
@@ -89,7 +90,7 @@ async def runs(
 
     found = await lookup.service(session, service)
     if not found.HasField("schedule_status"):
-        raise CommandFailed(f"service {service} has no schedule; its tasks: flota service ps {service}")
+        raise CommandFailed(f"service {service} has no schedule; its tasks: flota service ps {shell_words(service)}")
     known = all_runs(found.schedule_status)
     if logs_of is not None:
         await _show_logs(session, await _tasks_named(session, found, known, logs_of))
@@ -122,7 +123,9 @@ async def _tasks_named(session: Session, service: Service, known: Sequence[JobRu
     name = service.spec.annotations.name
     started = [run for run in known if run.HasField("started_at") and wanted in ("last", run_name(run))]
     if not started:
-        raise CommandFailed(f"service {name} has no run {wanted!r} that started; its runs: flota service runs {name}")
+        raise CommandFailed(
+            f"service {name} has no run {wanted!r} that started; its runs: flota service runs {shell_words(name)}"
+        )
     run = max(started, key=lambda run: run.iteration)
     if tasks := await tasks_of_run(session, service.id, run):
         return tasks

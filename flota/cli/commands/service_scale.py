@@ -14,6 +14,7 @@ from flota.cli.service.outcome import FollowOptions, change, change_each
 from flota.cli.session import Session, warn, with_session
 from flota.client import lookup
 from flota.client.errors import InvalidInput
+from flota.model.command_lines import shell_words
 
 
 async def go_back(session: Session, service: str, options: FollowOptions, to: int = 0) -> None:
@@ -86,7 +87,10 @@ async def scale(
         except InvalidInput as error:
             raise CommandFailed(f"{name}: {error}") from None
         if not replicas and schedule_of(service) is not None and not spec.stopped:
-            warn(f"scaling does not stop the scheduled runs of {name}; to suspend them: flota service stop {name}")
+            warn(
+                f"scaling does not stop the scheduled runs of {name}; to suspend them: "
+                f"flota service stop {shell_words(name)}"
+            )
         changes.append((service, spec, f"{name} scaled to {replicas}"))
     options = FollowOptions(detach, quiet, form, stall_timeout)
     await change_each(session, changes, options)

@@ -12,6 +12,7 @@ from flota.cli.failures import BadFlag, CommandFailed, require_linux
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.client.lines import multiline
+from flota.model.command_lines import shell_words
 
 # The Debian package's prefix. With that package, dpkg manages the units and kernel parameters.
 _PACKAGED = Path("/usr/lib/flota")
@@ -87,7 +88,7 @@ def _set_up_units(remove: bool) -> None:
         )
     hint = "" if remove else f"Or install everything, and create a swarm: {own_program()} setup --init"
     if os.geteuid() != 0:
-        raise _failure(f"setup needs root: sudo {program} setup{' --remove' if remove else ''}", hint)
+        raise _failure(f"setup needs root: sudo {shell_words(program)} setup{' --remove' if remove else ''}", hint)
     if remove:
         paths = [path for path, _ in installation.wanted_files(program) if path.exists()]
         units = [path.name for path in paths if path.suffix == ".service"]
@@ -108,7 +109,7 @@ def _set_up_units(remove: bool) -> None:
             f"setup needs Debian or Ubuntu: dpkg-query was not found (flota runs on {needed})"
         ) from None
     if missing:
-        raise _failure(f"Debian packages are missing: apt install {' '.join(missing)}", hint)
+        raise _failure(f"Debian packages are missing: apt install {shell_words(*missing)}", hint)
     _refuse_old_daemon(program)
     written = installation.place(program)
     for path in written:
@@ -154,4 +155,4 @@ def _systemctl(*words: str) -> None:
     status, printed = installation.run(["systemctl", *words])
     if status:
         reason = printed.strip().splitlines()[-1:] or [f"exit status {status}"]
-        raise CommandFailed(f"systemctl {' '.join(words)}: {reason[0]}")
+        raise CommandFailed(f"systemctl {shell_words(*words)}: {reason[0]}")

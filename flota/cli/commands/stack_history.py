@@ -20,6 +20,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
 from flota.client.names import no_such_stack
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.client.stacks.inventory import Revision
@@ -144,7 +145,7 @@ async def rollback(
 
     revisions = await inventory.history(session, name)
     if not revisions:
-        raise CommandFailed(f"stack {name} has no history (flota stack history {name})")
+        raise CommandFailed(f"stack {name} has no history (flota stack history {shell_words(name)})")
     if to is None and len(revisions) < 2:
         raise CommandFailed(f"stack {name} has no revision before {revisions[0].revision.revision}")
     chosen = inventory.find_revision(revisions, name, to) if to else rollback_target(name, revisions, session.warn)

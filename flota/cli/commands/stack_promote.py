@@ -9,6 +9,7 @@ from flota.cli.arguments.options import detach_option, quiet_option, wait_limit_
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
+from flota.model.command_lines import shell_words
 
 _stack = click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 
@@ -45,6 +46,6 @@ async def _decide(session: Session, name: str, detach: bool, quiet: bool, limit:
 
     with printing(name, quiet) as printer:
         what = f"the {'rollback' if aborts else 'release'} of stack {name}"
-        async with wait_limit(limit, what, f"flota stack ps {name}", lambda: printer.accepted):
+        async with wait_limit(limit, what, f"flota stack ps {shell_words(name)}", lambda: printer.accepted):
             await decide(session, name, printer, aborts=aborts, detach=detach)
     echo(name)

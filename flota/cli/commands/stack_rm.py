@@ -11,6 +11,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.client.names import suggestion_from
+from flota.model.command_lines import shell_words
 
 
 @click.command(cls=Command, examples=["flota stack rm shop", "flota stack rm --detach shop monitoring"])
@@ -40,7 +41,7 @@ async def _remove(session: Session, name: str, detach: bool, limit: float | None
     left, what = None, f"the removal of stack {name}"
     with printing(name) as printer:
         try:
-            async with wait_limit(limit, what, f"flota stack ps {name}", lambda: printer.accepted):
+            async with wait_limit(limit, what, f"flota stack ps {shell_words(name)}", lambda: printer.accepted):
                 left = await remove(session, name, detach, printer)
         except WaitTimedOut as error:
             return [str(error)]

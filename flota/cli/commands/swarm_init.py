@@ -14,6 +14,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import address_options, checked_address, cluster_options, unlock_words
+from flota.model.command_lines import shell_words
 from flota.specs.settings.swarm import SWARM_SETTINGS
 
 _LARGEST_PEM = 1 << 20
@@ -84,7 +85,7 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
         "",
         "To add a worker to this swarm, run the following command:",
         "",
-        f"    flota swarm join --token {answer.tokens.worker} {answer.address}",
+        f"    flota swarm join --token {shell_words(answer.tokens.worker, answer.address)}",
         "",
         "To add a manager to this swarm, run 'flota swarm join-token manager' and follow the instructions.",
         "",

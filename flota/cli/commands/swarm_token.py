@@ -10,6 +10,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.client.retry import retry_on_conflict
+from flota.model.command_lines import shell_words
 
 
 @click.command(
@@ -59,6 +60,6 @@ async def join_token(session: Session, role: str, rotate: bool, quiet: bool, for
     echo(
         f"To add a {role} to this swarm, run the following command:",
         "",
-        f"    flota swarm join --token {token} {answer.addresses[0]}",
+        f"    flota swarm join --token {shell_words(token, answer.addresses[0])}",
         "",
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
@@ -18,6 +17,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.client.lines import multiline
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.cli.upgrade.packages import PackageFile
@@ -155,7 +155,7 @@ def _swarm_flags() -> str:
     """Return the flags with which the user has selected the swarm, each after a space."""
     settings = click.get_current_context().find_root().obj
     given = {"--host": settings.host, "--context": settings.context}
-    return "".join(f" {flag} {shlex.quote(value)}" for flag, value in given.items() if value)
+    return "".join(f" {flag} {shell_words(value)}" for flag, value in given.items() if value)
 
 
 def _warn_of_left_out(snapshot: Snapshot, target: Target) -> int:
@@ -208,7 +208,7 @@ def _explaining_stops(
     except Stopped as stop:
         release = snapshot.releases.get(stop.node.id, NodeRelease())
         from_file = has_sent or any(kept.version == version for kept in release.packages)
-        again = f"flota upgrade --to {version}" if has_sent or is_named else "flota upgrade"
+        again = f"flota upgrade --to {shell_words(version)}" if has_sent or is_named else "flota upgrade"
         echo(_rollback_instructions(name_of(stop.node), release, from_file, again, backup), err=True)
         raise
     except asyncio.CancelledError:
@@ -278,15 +278,15 @@ def _new_backup(target: str) -> Path:
 def _rollback_instructions(node: str, release: NodeRelease, from_file: bool, again: str, backup: Path) -> str:
     """Return the instructions for a stopped upgrade. With `from_file`, the node kept its former release as a file."""
     former = release.running
-    kept = f"/var/lib/flota/upgrade/packages/flota_{former}_{release.architecture}.deb"
-    package = kept if from_file else f"flota={former}"
+    kept = f"/var/lib/flota/upgrade/packages/flota_{shell_words(former)}_{shell_words(release.architecture)}.deb"
+    package = kept if from_file else f"flota={shell_words(former)}"
     return multiline(
         (
             "The remaining nodes are unchanged, and containers keep running.",
             f"  Look, on {node}:     journalctl -u flota -u flota-upgrade; cat /var/lib/flota/upgrade/log",
             f"  Go on:            {again}",
             f"  Go back, on {node}:  apt install --allow-downgrades {package}",
-            f"  Go back, all:     flota upgrade --to {former}",
+            f"  Go back, all:     flota upgrade --to {shell_words(former)}",
             f"  Backup:           {os.path.abspath(backup)}",
         )
     )

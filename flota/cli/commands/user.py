@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import shlex
 from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -23,6 +22,8 @@ from flota.cli.session import Session, with_session
 from flota.client.addresses import TCP, address_of, machines_of
 from flota.client.files import read_file
 from flota.client.lines import multiline
+from flota.model.command_lines import shell_words
+from flota.specs.syntax.pairs import join_fields
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.serialization.pkcs12 import PKCS12PrivateKeyTypes
@@ -211,9 +212,9 @@ def docker_context(name: str, place: Path, address: str) -> str:
     missing = ""
     if not address:
         address, missing = "MANAGER:2376", " (on managers with flota daemon --docker-listen 0.0.0.0:2376)"
-    files = ",".join(f"{word}={place.absolute() / f'{word}.pem'}" for word in ("ca", "cert", "key"))
-    endpoint = shlex.quote(f"host=tcp://{address},{files}")
-    return multiline([f"For docker{missing}:", f"  docker context create {name} --docker {endpoint}"])
+    files = [f"{word}={place.absolute() / f'{word}.pem'}" for word in ("ca", "cert", "key")]
+    endpoint = shell_words(join_fields([f"host=tcp://{address}", *files]))
+    return multiline([f"For docker{missing}:", f"  docker context create {shell_words(name)} --docker {endpoint}"])
 
 
 def _for_browser(name: str, certificate: bytes, key: bytes, password: str) -> bytes:

@@ -27,6 +27,7 @@ from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.cli.volumes import backups
 from flota.client import lookup
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.v1.backups_pb2 import BackupLocation, RestoreVolumeResponse
@@ -207,7 +208,7 @@ async def _finish_in_place(session: Session, answer: RestoreVolumeResponse, limi
 
     for restored, kept in sorted(answer.kept.items()):
         echo(f"The former data of {restored} is in volume {kept}.")
-    echo(f"To undo this, run: flota volume backup restore --undo {min(answer.kept.values())}")
+    echo(f"To undo this, run: flota volume backup restore --undo {shell_words(min(answer.kept.values()))}")
     async with wait_limit(limit, "the restart or backup after the restore", "flota status"):
         if answer.service_ids:
             await _wait_for_restart(session, answer.service_ids)

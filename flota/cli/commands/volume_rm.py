@@ -17,6 +17,7 @@ from flota.cli.volumes import actions as volumes
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.session import failure_of
+from flota.model.command_lines import shell_words
 
 
 @click.command(cls=Command, examples=["flota volume rm data", "flota volume rm --node w2 data"])
@@ -85,9 +86,9 @@ async def prune(
             continue
         for name in answer.names:
             echo(name)
-        place = f" --node {node or target}" if target else ""
+        place = f" --node {shell_words(node or target)}" if target else ""
         for name, why in sorted(answer.kept.items()):
-            echo(f"flota: kept {name}: {why}; to delete it: flota volume rm{place} {name}", err=True)
+            echo(f"flota: kept {name}: {why}; to delete it: flota volume rm{place} {shell_words(name)}", err=True)
         reclaimed += answer.reclaimed_bytes
     echo(f"Total reclaimed space: {listed_size(reclaimed)}")
     fail_with(failures)

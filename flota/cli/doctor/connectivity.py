@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, ok, untried, warning
 from flota.cli.doctor.network import Names
+from flota.model.command_lines import shell_words
 from flota.model.networks.node_reach import TUNNEL_PORT, is_tunnel_address
 from flota.model.routes.reverse_proxy import THE_DOOR
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, NetworkReport
@@ -95,7 +96,10 @@ def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
                 f"fix other failures first; let TCP {port.port} through to {remote}, and run flota doctor there",
             )
     for (service, number), nodes in sorted(refusing.items()):
-        listen = f"its program must listen on the target port at 0.0.0.0 ([::] for IPv6): flota service logs {service}"
+        listen = (
+            "its program must listen on the target port at 0.0.0.0 ([::] for IPv6): "
+            f"flota service logs {shell_words(service)}"
+        )
         yield warning(
             _PORTS,
             f"port {number} of {service} refuses connections on {', '.join(sorted(nodes))}",

@@ -14,6 +14,7 @@ from typing import Any
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.machine import Machine
+from flota.model.command_lines import shell_words
 from flota.model.networks.node_addresses import node_address
 from flota.model.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
 from flota.model.networks.node_reach import TUNNEL_PORT, is_private
@@ -87,15 +88,18 @@ def _custom_nftables(machine: Machine) -> Iterator[Finding]:
             yield warning(
                 _AREA,
                 f"chain {where} may drop what other nodes send through their tunnels",
-                f"nft 'insert rule {where} iifname \"{_TUNNELS}*\" accept' (and the same in /etc/nftables.conf)",
+                _nft(f'insert rule {where} iifname "{_TUNNELS}*" accept'),
             )
         else:
             yield failure(
                 _AREA,
                 f"chain {where} drops forwarded packets: {_IMPACT}",
-                f'nft \'insert rule {where} iifname "fl-*" accept; insert rule {where} oifname "fl-*" accept\' '
-                "(and the same in /etc/nftables.conf)",
+                _nft(f'insert rule {where} iifname "fl-*" accept; insert rule {where} oifname "fl-*" accept'),
             )
+
+
+def _nft(script: str) -> str:
+    return f"nft {shell_words(script)} (and the same in /etc/nftables.conf)"
 
 
 def _ufw(machine: Machine) -> Iterator[Finding]:
@@ -108,8 +112,8 @@ def _ufw(machine: Machine) -> Iterator[Finding]:
     for ports, protocol, needs, sources in _needed(machine):
         if not all(any(_lets_in(rule, port, protocol) for rule in allowed) for port in ports):
             shown = f"{_span(ports, ':')}/{protocol}"
-            rules = [f"proto {protocol} from {source} to any port {_span(ports, ':')}" for source in sources]
-            advice = " && ".join(f"ufw allow {rule}" for rule in rules or [shown])
+            rules = [["proto", protocol, "from", source, "to", "any", "port", _span(ports, ":")] for source in sources]
+            advice = " && ".join(f"ufw allow {shell_words(*rule)}" for rule in rules or [[shown]])
             yield warning(_AREA, f"ufw keeps other nodes from {shown}, for {needs}", advice)
 
 
@@ -143,13 +147,12 @@ def _firewalld(machine: Machine) -> Iterator[Finding]:
         accepting = f'port port="{_span(ports, "-")}" protocol="{protocol}" accept'
         if accepting in rich_rules or not machine.run(["firewall-cmd", place, f"--query-port={shown}"])[0]:
             continue
-        openings = [
-            f"--add-rich-rule='rule family=ipv{_ip_version(machine)} source address={source} {accepting}'"
-            for source in sources
-        ]
+        rules = [f"rule family=ipv{_ip_version(machine)} source address={source} {accepting}" for source in sources]
+        flag = "--add-rich-rule" if rules else "--add-port"
         advice = " && ".join(
-            f"firewall-cmd {place} {opening} && firewall-cmd --permanent {place} {opening}"
-            for opening in openings or [f"--add-port={shown}"]
+            f"firewall-cmd {shell_words(*permanent, place)} {flag}={shell_words(opening)}"
+            for opening in rules or [shown]
+            for permanent in ([], ["--permanent"])
         )
         yield warning(_AREA, f"firewalld keeps other nodes from {shown}, for {needs}", advice)
 

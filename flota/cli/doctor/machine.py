@@ -21,6 +21,7 @@ from flota.base.files.file_systems import file_systems
 from flota.base.processes import blocking_programs
 from flota.base.processes.port_holders import holder
 from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.model.command_lines import shell_words
 from flota.specs.limits import CGROUP_REMEDY
 from flota.specs.syntax.units import format_size
 
@@ -99,7 +100,9 @@ def versions(machine: Machine) -> Iterator[Finding]:
         match = re.search(r"(?<!\d)(\d+)\.(\d+)(?:\.(\d+))?", output)
         if status or match is None:
             yield failure(
-                "versions", f"{name} does not run", f"apt-get install {'nftables' if name == 'nft' else name}"
+                "versions",
+                f"{name} does not run",
+                f"apt-get install {shell_words('nftables' if name == 'nft' else name)}",
             )
         elif (int(match[1]), int(match[2])) < least:
             needed = ".".join(map(str, least))

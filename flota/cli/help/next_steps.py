@@ -6,6 +6,7 @@ The managers' errors also reach Docker's clients and the dashboard, so the comma
 import re
 
 from flota.client.lines import reason_and_names
+from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
 
 _LISTED = "service|stack|task|node|network|secret|config|volume|image|user|backup target"
@@ -78,7 +79,8 @@ def with_next_step(error: str, command: str) -> str:
         return error
     for commands, known, kinds, step in _STEPS:
         if reason is known and re.fullmatch(commands, command) and re.fullmatch(kinds, names.get("kind", "")):
-            return f"{error}. {step.format_map({'name': 'NAME', **names})}"
+            words = {key: shell_words(name) for key, name in names.items()}
+            return f"{error}. {step.format_map({'name': 'NAME', **words})}"
     for commands, ending, step in _STEPS_BY_TEXT:
         if re.fullmatch(commands, command) and (match := re.search(f"(?:{ending})$", error)):
             return f"{error}. {match.expand(step)}"

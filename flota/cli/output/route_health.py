@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from flota.cli.output.tasks import nothing_listens
 from flota.cli.session import Session
+from flota.model.command_lines import shell_words
 from flota.model.routes.reverse_proxy import DASHBOARD, retry_advice
 from flota.model.routes.route_order import backend_port
 from flota.model.task_states import is_replica, is_wanted
@@ -59,7 +60,7 @@ def _missing_tasks(service: Service, tasks: Sequence[Task], desired: int) -> Ite
     elif not desired and not ready:
         yield "Tasks", "none: the service has no replicas"
     elif ready < desired:
-        yield "Tasks", f"{ready} of {desired} are ready: flota service ps {service.spec.annotations.name}"
+        yield "Tasks", f"{ready} of {desired} are ready: flota service ps {shell_words(service.spec.annotations.name)}"
 
 
 def _closed_port(port: int, tasks: Sequence[Task], nodes: Iterable[Node]) -> Iterator[tuple[str, str]]:

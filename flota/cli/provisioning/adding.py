@@ -29,6 +29,7 @@ from flota.client.nodes import change
 from flota.client.reconnect import until_answered
 from flota.client.session import Session, connect, failure_of
 from flota.integrations.package_files import file_name
+from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason, reason_from_text
 from flota.specs.networks.subnets import warnings_for_node
 from flota.specs.syntax.units import format_size
@@ -198,7 +199,9 @@ async def check(
             for text in checks.warnings(facts, managers) if not found else ():
                 candidate.machine.warn(text)
         elif not found and (given := wanted.files.get(facts.architecture)) and given.package.sha256 not in facts.kept:
-            candidate.machine.warn(f"it is a node already and keeps its flota: flota upgrade --package {given.path}")
+            candidate.machine.warn(
+                f"it is a node already and keeps its flota: flota upgrade --package {shell_words(given.path)}"
+            )
         obstacles += [f"{destination}: {text}" for text in found]
     if session is not None and (blocked := _blocked(candidates, nodes)):
         closed = await network_test.needed_ports(session, [one.outsider for one in blocked])
@@ -307,7 +310,9 @@ class _Joining:
         candidate.say(f"{node.description.hostname} is a {role}, and Ready")
         if node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
             name = node.description.hostname
-            candidate.machine.warn(f"it gets no new tasks until: flota node update --availability active {name}")
+            candidate.machine.warn(
+                f"it gets no new tasks until: flota node update --availability active {shell_words(name)}"
+            )
 
     async def _enter(self, candidate: Candidate) -> str:
         session = self._session

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import itertools
-import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from flota.model.command_lines import shell_words
 from flota.model.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
 from flota.model.networks.node_reach import TUNNEL_PORT
 
@@ -97,9 +97,9 @@ def _rules(openings: Iterable[Opening]) -> list[_Rule]:
 def _commands(firewall: str, rules: Sequence[_Rule]) -> Iterator[str]:
     kind, _, place = firewall.partition(" ")
     for rule, source in ((one, source) for one in rules for source in one.sources or [""]):
-        protocol, is_six = rule.protocol, ":" in source
+        protocol, is_six, ports = rule.protocol, ":" in source, rule.listed(":", ",")
         if kind == "ufw":
-            yield f"ufw allow proto {protocol} from {source or 'any'} to any port {rule.listed(':', ',')}"
+            yield f"ufw allow proto {shell_words(protocol, 'from', source or 'any', 'to', 'any', 'port', ports)}"
         elif kind == "nft":
             sender = f"{'ip6' if is_six else 'ip'} saddr {source} " if source else ""
             if not source or place.split()[0] != ("ip" if is_six else "ip6"):
@@ -108,10 +108,10 @@ def _commands(firewall: str, rules: Sequence[_Rule]) -> Iterator[str]:
             sender = f"family=ipv{6 if is_six else 4} source address={source} " if source else ""
             for span in rule.spans("-"):
                 rich = f"rule {sender}port port={span} protocol={protocol} accept"
-                yield f"firewall-cmd --permanent --zone={shlex.quote(place)} --add-rich-rule='{rich}'"
+                yield f"firewall-cmd --permanent --zone={shell_words(place)} --add-rich-rule={shell_words(rich)}"
         elif kind in ("iptables", "ip6tables") and (not source or is_six == (kind == "ip6tables")):
-            sender = f"-s {source} " if source else ""
-            yield f"{kind} -I INPUT {sender}-p {protocol} -m multiport --dports {rule.listed(':', ',')} -j ACCEPT"
+            match = [*(["-s", source] if source else []), "-p", protocol, "-m", "multiport", "--dports", ports]
+            yield shell_words(kind, "-I", "INPUT", *match, "-j", "ACCEPT")
     # For the other firewalls, flota adds the rule for its tunnel interfaces itself.
     if kind == "nft" and any(TUNNEL_PORT in rule.ports for rule in rules):
         yield _nft(place, f'iifname "{_TUNNEL_DEVICES}"')
@@ -122,4 +122,4 @@ def _commands(firewall: str, rules: Sequence[_Rule]) -> Iterator[str]:
 
 
 def _nft(chain: str, match: str) -> str:
-    return f"nft {shlex.quote(f'insert rule {chain} {match} accept')}"
+    return f"nft {shell_words(f'insert rule {chain} {match} accept')}"

@@ -22,6 +22,7 @@ from flota.client.errors import Missing
 from flota.client.nodes import change
 from flota.client.reconnect import until_answered
 from flota.client.session import Session, connect
+from flota.model.command_lines import shell_words
 from flota.v1.control_pb2 import ListNodesRequest, RemoveNodeRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import NodeSpec
@@ -61,7 +62,7 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
             if facts.node_id:
                 await _drain(session, node)
             if not force:
-                undo = f"it is drained (undo: flota node update --availability active {name})"
+                undo = f"it is drained (undo: flota node update --availability active {shell_words(name)})"
                 homes = await until_answered(session, lambda: uninstall_impact.after_drain(session, node))
                 _refuse(name, homes, undo if facts.node_id else _UNCHANGED)
             if facts.node_id:

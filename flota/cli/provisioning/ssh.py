@@ -21,6 +21,7 @@ from flota.base.processes import blocking_programs
 from flota.cli.session import warn
 from flota.client.addresses import DEFAULT_HOST, SSH, parts_of
 from flota.client.ssh import SUDO_WITH_PASSWORD, ask_sudo_password, ssh_command, sudo_passwords
+from flota.model.command_lines import shell_words
 
 # ssh's own exit status, as opposed to the command's.
 _SSH_FAILED = 255
@@ -193,9 +194,9 @@ class Machine:
         if "IDENTIFICATION HAS CHANGED" in errors:
             # Prefer ssh's own hint: only ssh knows the known_hosts file and the host behind an alias.
             hint = re.search(r"^ *(ssh-keygen .*-R .*?)\r?$", errors, re.MULTILINE)
-            remove = hint[1] if hint else shlex.join(["ssh-keygen", "-R", f"[{host}]:{port}" if port else host])
+            remove = hint[1] if hint else shell_words("ssh-keygen", "-R", f"[{host}]:{port}" if port else host)
             return MachineFailed(f"its host key has changed: if the machine was reinstalled, run {remove}")
-        login = shlex.join(["ssh", *(["-p", str(port)] if port else []), f"{user}@{host}" if user else host, "true"])
+        login = shell_words("ssh", *(["-p", str(port)] if port else []), f"{user}@{host}" if user else host, "true")
         return _NeedsAnswer(
             f"its host key is unknown: run {login} at a terminal and confirm the fingerprint, or set "
             "StrictHostKeyChecking accept-new in ~/.ssh/config"

@@ -11,7 +11,6 @@ import importlib
 import os
 import pwd
 import re
-import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -33,6 +32,7 @@ from flota.cli.session import warn
 from flota.cli.upgrade.packages import PackageFile, package_folder
 from flota.client.daemon_advice import own_program
 from flota.client.target_selection import DEFAULT_HOST, choose
+from flota.model.command_lines import shell_words
 from flota.v1.upgrades_pb2 import Package
 
 _UNCHANGED = "nothing was changed"
@@ -108,7 +108,7 @@ def uninstall(force: bool) -> None:
         for project in sorted(facts.taken_over):
             warn(
                 f"project {project} was taken over from Docker, and only flota has its present data. To return it, "
-                f"first run sudo flota stack hand-back {shlex.quote(project)}"
+                f"first run sudo flota stack hand-back {shell_words(project)}"
             )
         dependencies = asyncio.run(_own_dependencies(machine)) if facts.installed else []
         _warn_of_other_swarm()
@@ -149,8 +149,8 @@ def _way_back(backup: str, hostname: str) -> list[str]:
         "To get the swarm back, with its secrets and the data of its volumes, run in a clone of flota:",
         "    tools/flota setup --init",
         "    sudo flota swarm leave --force",
-        f"    sudo flota backup restore {backup}",
-        f"    sudo flota node replace {shlex.quote(hostname)}",
+        f"    sudo flota backup restore {shell_words(backup)}",
+        f"    sudo flota node replace {shell_words(hostname)}",
         "If an image is in no registry, build or load it, and deploy its stack again.",
         "With autolock, the backup needs the swarm's unlock key.",
     ]
@@ -169,14 +169,15 @@ def _uninstall_obstacle(facts: Facts) -> str:
         return "its swarm has other nodes: remove them first (flota node rm --uninstall NODE)"
     if not facts.is_manager or facts.swarm_size != 1:
         return (
-            f"its swarm may have other nodes: run flota node rm --uninstall {facts.hostname} on a manager, or first "
+            "its swarm may have other nodes: "
+            f"run flota node rm --uninstall {shell_words(facts.hostname)} on a manager, or first "
             "run sudo flota swarm leave --force"
         )
     return ""
 
 
 def _guard_refusal(project: str) -> str:
-    name = shlex.quote(project)
+    name = shell_words(project)
     return (
         f"Docker keeps the containers of project {project} under flota's guard, with the data of the take-over. "
         f"To return it with its present data: sudo flota stack hand-back {name}; to give the containers up: "

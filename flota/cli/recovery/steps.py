@@ -17,6 +17,7 @@ from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.streams import fetch_stream
+from flota.model.command_lines import shell_words
 from flota.model.image_references import ImageReference
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, RecoverVolumeRequest
 from flota.v1.control_pb2 import GetJoinTokensRequest, ListNodesRequest
@@ -70,7 +71,7 @@ async def replace_nodes(session: Session, limit: float | None) -> Recovery:
         token = (await session.control.GetJoinTokens(GetJoinTokensRequest())).tokens.worker
         address = (await session.info()).managers[0].address
         echo(f"Waiting for {', '.join(missing)}. On each of them, run:", "")
-        echo(f"    flota swarm join --token {token} {address}", "")
+        echo(f"    flota swarm join --token {shell_words(token, address)}", "")
 
     def have_joined(view: View) -> bool:
         ready.clear()

@@ -13,6 +13,7 @@ from flota.cli.output.screen import echo
 from flota.cli.session import Session, warn
 from flota.client.services import send_update, set_spec
 from flota.client.session import failure_of
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.v1.control_pb2 import UpdateServiceRequest
@@ -69,7 +70,7 @@ class FollowOptions(NamedTuple):
 
         paused = list(filter(updates.is_paused, services))
         for name in (service.spec.annotations.name for service in paused):
-            remedy = f"to go on, which stops old tasks: flota service resume {name}"
+            remedy = f"to go on, which stops old tasks: flota service resume {shell_words(name)}"
             echo(f"Warning: the update of {name} stays paused; {remedy}", err=True)
         services = [each for each in services if not updates.is_paused(each)]
         # Changing a scheduled job starts no tasks, so there is nothing to wait for.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import posixpath
-import shlex
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import partial
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from flota.client import lookup
 from flota.client.errors import Missing
+from flota.model.command_lines import shell_words
 from flota.specs.services import secret_variables
 from flota.specs.syntax.pairs import join_fields
 from flota.specs.versions import KINDS, File, first_version_in, full_name, mounted_by, name_of
@@ -93,7 +93,7 @@ def _flags_for(version: str, name: str, kind: str, spec: ServiceSpec) -> str:
         fields += [f"{key}={value}" for key, value in (("uid", file.uid), ("gid", file.gid)) if value != "0"]
         fields += [f"mode={file.mode:04o}"] if file.mode != _DEFAULT_MODE else []
         flags += [f"--{kind}-add", join_fields(fields)]
-    return shlex.join(flags)
+    return shell_words(*flags)
 
 
 def _files(spec: ServiceSpec, kind: str, names: Collection[str]) -> list[FileTarget]:

@@ -12,6 +12,7 @@ import click
 from flota.cli.arguments.content import read_limited
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.output.screen import echo
+from flota.model.command_lines import shell_words
 from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES, SUFFIXES
 
 if TYPE_CHECKING:
@@ -130,7 +131,7 @@ def load_stack(
 
     if name and name.endswith(SUFFIXES):
         command = click.get_current_context().command_path
-        raise BadFlag(f"invalid stack name {name!r}: a file needs -c. Use: {command} -c {name} STACK")
+        raise BadFlag(f"invalid stack name {name!r}: a file needs -c. Use: {command} -c {shell_words(name)} STACK")
     try:
         if name is not None:
             check_stack_name(name)

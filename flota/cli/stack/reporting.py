@@ -15,6 +15,7 @@ from flota.cli.session import warn
 from flota.client.stacks.large.deploy_lock import LockLost
 from flota.client.stacks.reporting import GroupingReporter
 from flota.client.waiting import Display
+from flota.model.command_lines import shell_words
 from flota.stacks.changes import not_deployed
 
 
@@ -50,5 +51,5 @@ def printing(stack: str, quiet: bool = False) -> Iterator[Printer]:
         if printer.pending:
             echo(f"Interrupted: {not_deployed(printer.pending)}.", err=True)
         if printer.accepted or printer.converging:
-            continue_in_background(f"flota stack ps {stack}")
+            continue_in_background(f"flota stack ps {shell_words(stack)}")
         raise

@@ -10,6 +10,7 @@ from flota.cli.failures import BadFlag
 from flota.cli.output.colours import wanted
 from flota.cli.output.screen import echo
 from flota.client.errors import ClientError, Missing
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.cli.arguments.log_options import LogFlags
@@ -42,7 +43,9 @@ async def show_logs(
     if flags.access:
         if tasks:
             name = tasks[0].service_annotations.name
-            raise BadFlag(f"an access log is a service's, not a task's: flota service logs --access {name}")
+            raise BadFlag(
+                f"an access log is a service's, not a task's: flota service logs --access {shell_words(name)}"
+            )
         # If no service has an access log, the leader says how to turn it on.
         services = [one for one in services if any(route.access_log for route in one.spec.routes)] or services
         stack, archived = "", None

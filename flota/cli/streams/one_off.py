@@ -16,6 +16,7 @@ from flota.client.errors import Missing, Unavailable
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_terminal, task_name
 from flota.specs.services.task_names import splits_of
 from flota.specs.status_phrases import causes_of
@@ -87,7 +88,7 @@ async def follow(session: Session, task: Task) -> int:
 @contextmanager
 def _reporting_loss(task: Task) -> Iterator[None]:
     """Convert a failure to reconnect into ConnectionLost."""
-    unknown = f"the command's exit status is unknown; see flota task inspect {task.id}"
+    unknown = f"the command's exit status is unknown; see flota task inspect {shell_words(task.id)}"
     try:
         yield
     except Unavailable as error:

@@ -20,6 +20,7 @@ from flota.cli.service.shortfalls import shortfalls
 from flota.client.summaries import display_name
 from flota.client.waiting import failure_report
 from flota.client.watch import Selector, View, watch_until
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_wanted
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.node_names import node_name
@@ -103,7 +104,7 @@ class _Tasks:
             advice = ["The drain continues, and the task keeps running until it is replaced."]
             if not is_own:
                 name = task.service_annotations.name
-                advice.append(f"To move it all the same: flota service update --update-monitor 0 {name}")
+                advice.append(f"To move it all the same: flota service update --update-monitor 0 {shell_words(name)}")
             raise CommandFailed(await failure_report(self._session, text, failed.id, advice))
         return not self.drain.skipped
 

@@ -16,6 +16,7 @@ from flota.cli.output.tables import Column, print_rows
 from flota.client.errors import status_of
 from flota.client.findings import findings_of
 from flota.client.watch import Selector, View, watch_until
+from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
 from flota.specs.reboots import is_pending, phase_word
@@ -48,7 +49,7 @@ async def warn_of_reboots(session: Session, nodes: Sequence[Node]) -> None:
     if unchecked := [node_name(node) for node in nodes if node.id not in plans]:
         more = f" and {len(unchecked) - 1} more" if len(unchecked) > 1 else ""
         text = f"could not check the effects of the reboot on the data of {unchecked[0]}{more}"
-        session.warn(Finding(text, remedy=f"to see them: flota node reboot --dry-run {unchecked[0]}"))
+        session.warn(Finding(text, remedy=f"to see them: flota node reboot --dry-run {shell_words(unchecked[0])}"))
 
 
 def _warn(session: Session, plans: Iterable[MaintenancePlan]) -> None:

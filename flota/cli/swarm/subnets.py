@@ -10,6 +10,7 @@ import click
 from flota.cli.failures import CommandFailed
 from flota.cli.output.screen import echo
 from flota.client.lines import multiline
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -136,4 +137,8 @@ def retired_addresses(network: Network, tasks: Iterable[Task]) -> Iterator[tuple
 def replacement(task: Task) -> str:
     """Return the command that replaces the task, which gives it a new address."""
     name = task.service_annotations.name
-    return f"docker restart {name}" if task.attachment_of else f"flota service update --force {name}"
+    return (
+        f"docker restart {shell_words(name)}"
+        if task.attachment_of
+        else f"flota service update --force {shell_words(name)}"
+    )

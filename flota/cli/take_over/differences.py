@@ -15,6 +15,7 @@ from flota.cli.take_over.fields import COMPARED, ENDPOINT, PUBLISHED, Field, For
 from flota.docker_api.translation.container import Local
 from flota.docker_api.translation.container_inspected import inspected
 from flota.docker_api.translation.host_config import port_map
+from flota.model.command_lines import shell_words
 from flota.specs.defaults import with_defaults
 from flota.specs.services.replicas import max_replicas
 from flota.stacks.additions import apply_additions
@@ -50,7 +51,8 @@ def unhealthy_refusals(facts: Facts) -> Iterator[str]:
         ):
             yield (
                 f"container {container.name} is unhealthy in Docker, so the deploy would fail. Repair the program or "
-                f"its check (docker inspect -f '{{{{json .State.Health}}}}' {container.name} shows why it fails); "
+                f"its check (docker inspect -f '{{{{json .State.Health}}}}' {shell_words(container.name)} "
+                "shows why it fails); "
                 f"or give service {key_of(spec, facts.stack)} healthcheck: {{disable: true}} in the files"
             )
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from flota.cli.take_over.facts import DockerImage, Facts, containers_of, key_of
+from flota.model.command_lines import shell_words
 from flota.model.image_references import ImageReference
 from flota.specs.image_ownership import image_key
 from flota.v1.specs_pb2 import ServiceSpec
@@ -54,7 +55,11 @@ def _of_tag(spec: ServiceSpec, image: DockerImage | None) -> Iterator[str]:
         finding = f"the tag {name} has moved in its registry"
     # A node prefers an image that it has loaded to the registry's, but other nodes may not.
     effect = "upgrades" if image.has_tag_moved and image.registry_digest else "may upgrade"
-    line = f"image: {name}@{image.pin}" if image.pin else f"the image of flota service inspect {spec.annotations.name}"
+    line = (
+        f"image: {name}@{image.pin}"
+        if image.pin
+        else f"the image of flota service inspect {shell_words(spec.annotations.name)}"
+    )
     yield (
         f"{finding}. The take-over keeps Docker's version, but the next deploy {effect} it, "
         f"unless the files pin it with {line}"

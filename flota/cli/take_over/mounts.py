@@ -13,6 +13,7 @@ from posixpath import basename, normpath
 
 from flota.cli.take_over.containers import Container, DockerMount, DockerVolume
 from flota.cli.take_over.facts import Facts, containers_of, key_of
+from flota.model.command_lines import shell_words
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
@@ -185,7 +186,8 @@ def other_writers(guarded: Mapping[str, str], others: Iterable[Container]) -> li
     """Return a refusal for each running container that may write to a directory. `guarded` maps paths to names."""
     running = [container for container in others if container.is_running]
     return [
-        f"container {container.name} is not part of the project, and writes to {name}: docker stop {container.name}"
+        f"container {container.name} is not part of the project, and writes to {name}: "
+        f"docker stop {shell_words(container.name)}"
         for path, name in guarded.items()
         for container, writes in users_of(path, running)
         if writes

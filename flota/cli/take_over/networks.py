@@ -6,13 +6,13 @@ An external network that flota lacks is created like Docker's. Where that needs 
 from __future__ import annotations
 
 import ipaddress
-import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from flota.cli.take_over.containers import PROJECT
 from flota.cli.take_over.facts import Facts, key_of
+from flota.model.command_lines import shell_words
 from flota.model.networks.network_options import ENCRYPTED_OPTION, IPVLAN, MACVLAN, MTU_OPTION, PREDEFINED, is_in_lan
 from flota.specs.errors import SpecError
 from flota.specs.ownership import STACK
@@ -76,7 +76,7 @@ def create_command(spec: NetworkSpec) -> str:
     ):
         for name, value in sorted(pairs.items()):
             words += [flag, f"{name}={value}"]
-    return shlex.join([*words, spec.annotations.name])
+    return shell_words(*words, spec.annotations.name)
 
 
 def summary(spec: NetworkSpec) -> str:

@@ -16,6 +16,7 @@ from flota.cli.take_over.names import generated_name_warnings
 from flota.cli.take_over.networks import match_networks
 from flota.cli.take_over.placement import has_moved, pin_to, services_to_pin
 from flota.cli.take_over.report import hand_back_command
+from flota.model.command_lines import shell_words
 from flota.specs.enum_names import word
 from flota.specs.ownership import TAKEN_OVER
 from flota.specs.services.replicas import max_replicas
@@ -132,8 +133,8 @@ def unknown_project(plan: Plan) -> str:
 
 def stop_command(containers: Sequence[Container]) -> str:
     """Return the command that stops containers, also beyond a reboot."""
-    restarting = " ".join(container.name for container in containers if container.restart != NO_RESTART)
-    stop = f"docker stop {' '.join(container.name for container in containers)}"
+    restarting = shell_words(*(container.name for container in containers if container.restart != NO_RESTART))
+    stop = f"docker stop {shell_words(*(container.name for container in containers))}"
     return f"docker update --restart no {restarting} && {stop}" if restarting else stop
 
 
@@ -202,17 +203,17 @@ def _refusals(plan: Plan) -> Iterator[str]:
         if_moved = "; if the data has moved since, deploy without --take-over" if plan.only_deploys else ""
         yield (
             f"the data of {plan.pinned[0].annotations.name} is on this node, which takes no tasks: "
-            f"flota node update --availability active {facts.node.description.hostname}{if_moved}"
+            f"flota node update --availability active {shell_words(facts.node.description.hostname)}{if_moved}"
         )
     if plan.only_deploys:
-        start_over = f"to start again from Docker's data: flota stack rm {name}"
+        start_over = f"to start again from Docker's data: flota stack rm {shell_words(name)}"
         if running := [container for container in facts.own if container.is_running]:
             yield f"both flota and Docker run {name}. To keep flota's data: {stop_command(running)}; {start_over}"
         for volume in _not_copied(plan):
             yield f"volume {volume} was not part of the interrupted take-over: use the same files; {start_over}"
         return
     if facts.is_deployed:
-        yield f"flota already has a stack {name}. If it is a trial, remove it: flota stack rm {name}"
+        yield f"flota already has a stack {name}. If it is a trial, remove it: flota stack rm {shell_words(name)}"
     for volume in plan.data.copies:
         is_older_than_docker = volume in plan.journal.volumes and not _may_docker_have_run(plan)
         if facts.flota_volumes.get(volume) and not is_older_than_docker:
@@ -222,7 +223,7 @@ def _refusals(plan: Plan) -> Iterator[str]:
         if container.is_running:
             yield (
                 f"container {container.name} runs, but no service of the files would replace it: "
-                f"add its file (-c) or profile (--profile), or docker stop {container.name}"
+                f"add its file (-c) or profile (--profile), or docker stop {shell_words(container.name)}"
             )
 
 
@@ -231,7 +232,7 @@ def _ways_around(volume: str, facts: Facts) -> str:
     run = "To run on it, deploy without --take-over"
     if facts.journal is not None and facts.journal.is_in_flota:
         return f"{run}; to choose which data Docker gets: {hand_back_command(facts.stack.name)}"
-    emptying = f"tar -cT /dev/null | flota volume import --replace {volume} -"
+    emptying = f"tar -cT /dev/null | flota volume import --replace {shell_words(volume)} -"
     return f"{run}; to keep it under another name, and use Docker's: {emptying}"
 
 
@@ -276,7 +277,7 @@ def _warnings(plan: Plan) -> Iterator[str]:
     if plan.only_deploys and (_has_docker_run(plan) or _may_docker_have_run(plan)):
         yield (
             "Docker may have run the project since the last copy, and what it has written is not carried over. "
-            f"To start again from Docker's data: flota stack rm {facts.stack.name}"
+            f"To start again from Docker's data: flota stack rm {shell_words(facts.stack.name)}"
         )
     for name in plan.replaced:
         yield (

@@ -5,16 +5,16 @@ Scripts run the indented lines below a heading, so no other line is indented.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 
 from flota.cli.take_over import guard
 from flota.cli.take_over.journal import Journal, Phase
+from flota.model.command_lines import shell_words
 
 
 def hand_back_command(stack: str, *flags: str) -> str:
     """Return the command that returns a project to Docker."""
-    return shlex.join(["flota", "stack", "hand-back", *flags, stack])
+    return shell_words("flota", "stack", "hand-back", *flags, stack)
 
 
 def ending_lines(stack: str, journal: Journal) -> Iterator[str]:
@@ -49,7 +49,9 @@ def failure_lines(stack: str, journal: Journal) -> Iterator[str]:
     """Yield who serves after a take-over has failed, and how the user can go on."""
     if journal.phase is Phase.DEPLOYING and journal.has_served:
         yield f"flota keeps serving what works of {stack}, and Docker's containers stay stopped."
-        yield f"To repair the stack, see flota stack ps {stack}, correct the files, and repeat this command."
+        yield (
+            f"To repair the stack, see flota stack ps {shell_words(stack)}, correct the files, and repeat this command."
+        )
         yield f"To give up what flota's services have written: {hand_back_command(stack, '--data', 'docker')}"
         yield from _way_back(stack)
     elif journal.is_unfinished:
@@ -66,7 +68,7 @@ def _container_removal(names: list[str]) -> str:
     """Return a command that skips missing containers, and fails for a running one, which `docker rm -f` would kill."""
     # Of the characters that Docker allows in a name, only the dot is special in its regular expressions.
     pattern = "|".join(name.replace(".", "[.]") for name in names)
-    return f"docker ps -aq --filter {shlex.quote(f'name=^/?({pattern})$')} | xargs -r docker rm"
+    return f"docker ps -aq --filter {shell_words(f'name=^/?({pattern})$')} | xargs -r docker rm"
 
 
 def _removals(heading: str, containers: list[str], volumes: list[str], images: list[str]) -> Iterator[str]:
@@ -74,7 +76,7 @@ def _removals(heading: str, containers: list[str], volumes: list[str], images: l
     # For a volume, -f skips a missing one. Docker still refuses one that a container uses.
     kinds = {"volume rm -f": volumes, "image rm": images}
     commands = [_container_removal(containers)] if containers else []
-    commands += [f"docker {command} {shlex.join(names)}" for command, names in kinds.items() if names]
+    commands += [f"docker {command} {shell_words(*names)}" for command, names in kinds.items() if names]
     if commands:
         yield heading
         yield from (f"  {command} &&" for command in commands[:-1])

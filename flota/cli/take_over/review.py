@@ -15,6 +15,7 @@ from flota.cli.take_over.plan_text import plan_lines
 from flota.client.errors import Missing
 from flota.client.stacks import actions
 from flota.client.stacks.git_sync import followed
+from flota.model.command_lines import shell_words
 from flota.specs.findings import (
     Severity,
     at_least,
@@ -45,7 +46,7 @@ async def _refusals_of_deploy(machine: RealMachine) -> list[str]:
     session = machine.session
     stack = _as_prepared(machine.plan)
     if stack.name in await followed(session):
-        return [f"stack {stack.name} follows a repository: run flota stack rm {stack.name} first"]
+        return [f"stack {stack.name} follows a repository: run flota stack rm {shell_words(stack.name)} first"]
     try:
         await actions.check_external(session, stack, "is declared as external")
     except Missing as error:

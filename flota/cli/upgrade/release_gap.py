@@ -1,11 +1,11 @@
 """Refuses an upgrade that would run this release beside one that is not its neighbour (docs/reference/upgrades.md)."""
 
-import shlex
 from typing import NamedTuple
 
 from flota.cli.packaging import sources
 from flota.cli.upgrade.plan import Snapshot, in_order, name_of
 from flota.client.lines import multiline
+from flota.model.command_lines import shell_words
 from flota.model.features import OLDEST_COMMIT, OLDEST_LEVEL, OLDEST_RELEASE, is_too_old, level_of
 from flota.v1.types_pb2 import NodeState
 
@@ -46,13 +46,16 @@ def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> 
     if all_have(OLDEST_RELEASE):
         step = [upgrade]
     else:
-        folder, origin = f"flota-{OLDEST_RELEASE}", shlex.quote(sources.repository_with(OLDEST_COMMIT) or "FLOTA_URL")
+        folder, origin = f"flota-{OLDEST_RELEASE}", sources.repository_with(OLDEST_COMMIT) or "FLOTA_URL"
         step = [
-            f"git clone {origin} {folder}",
-            f"git -C {folder} checkout {OLDEST_COMMIT}",
+            f"git clone {shell_words(origin, folder)}",
+            f"git -C {shell_words(folder)} checkout {OLDEST_COMMIT}",
             f"{folder}/tools/{upgrade}",
         ]
-    file = f"./flota_{version}_$(dpkg --print-architecture).deb    # a copy of your package, or of that of make deb"
+    file = (
+        f"./flota_{shell_words(version)}_$(dpkg --print-architecture).deb    # a copy of your package, "
+        "or of that of make deb"
+    )
     is_offered = all(release.offered == version for release in snapshot.releases.values() if not release.error)
     return multiline(
         [
@@ -62,6 +65,6 @@ def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> 
             "Or upgrade all nodes at once, with an outage. Stop every node, managers first:",
             "  systemctl stop flota-handover flota",
             "Then install the package on every node, workers first:",
-            f"  apt install {f'flota={version}' if is_offered else file}",
+            f"  apt install {f'flota={shell_words(version)}' if is_offered else file}",
         ]
     )

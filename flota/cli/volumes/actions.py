@@ -13,6 +13,7 @@ from flota.cli.output.screen import echo
 from flota.client import lookup
 from flota.client.formatting import suggestion
 from flota.client.lines import not_found
+from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -105,7 +106,7 @@ async def create(session: Session, node: str, request: CreateVolumeRequest) -> s
     if not node and request.accept and (info := await session.info()).node_id:
         # Go through the leader: only it can check and change the volume's home node.
         if info.role != NodeRole.NODE_ROLE_MANAGER:
-            command = f"flota volume create --accept --node {info.description.hostname} {request.name}"
+            command = f"flota volume create --accept --node {shell_words(info.description.hostname, request.name)}"
             raise CommandFailed(f"a worker cannot check where the data is: on a manager, run `{command}`")
         node = "self"
     if not node:

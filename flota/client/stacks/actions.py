@@ -25,6 +25,7 @@ from flota.client.stacks.large.deploy_lock import who
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.queueing import Call, submit
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
+from flota.model.command_lines import shell_words
 from flota.model.networks.network_options import PREDEFINED
 from flota.specs.findings import Finding, Severity, at_least
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
@@ -252,7 +253,7 @@ async def check_external(session: Session, stack: Stack, why: str) -> None:
         try:
             await finders[kind](session, name)
         except Missing:
-            hint = f"flota {kind} create {name}{'' if kind == 'network' else ' FILE'}"
+            hint = f"flota {shell_words(kind)} create {shell_words(name)}{'' if kind == 'network' else ' FILE'}"
             raise Missing(f"{kind} {name!r} {why}, but it does not exist: create it first ({hint})") from None
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -12,6 +11,7 @@ import grpc
 from flota.client import volume_data
 from flota.client.errors import Refused
 from flota.client.stacks.inventory import services_of
+from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
 from flota.specs.volumes.writers import lasting_volumes
@@ -52,7 +52,7 @@ async def check_not_handed_back(session: Session, name: str) -> None:
                 asked = [node for node in ready if node.role == NodeRole.NODE_ROLE_MANAGER]
             await asyncio.gather(*map(ask, asked))
     if running:
-        project = shlex.quote(name)
+        project = shell_words(name)
         raise Refused(
             f"stack {name} was handed back, and Docker on {min(running)} runs it with newer data than flota has. "
             f"To move it in again, run there: flota stack deploy --take-over {project}; to deploy on flota's older "

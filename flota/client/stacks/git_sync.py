@@ -10,6 +10,7 @@ from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.formatting import since
 from flota.client.lines import multiline
 from flota.client.reconnect import until_answered
+from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
 from flota.specs.fixes import as_lines
 from flota.specs.git_sync import preparation_of, short, state_of, stored_state_of
@@ -40,7 +41,7 @@ def shown(stack: FollowedStack | None) -> dict[str, str]:
         return dict.fromkeys(("Commit", "State", "Looked", "Note"), "")
     status, (state, problem) = stack.status, state_of(stack.status)
     if not problem and (count := len(status.warnings)):
-        problem = f"{count} warning{'s' * (count > 1)}: flota stack history {stack.name}"
+        problem = f"{count} warning{'s' * (count > 1)}: flota stack history {shell_words(stack.name)}"
     polled = since(status.looked_at) if status.HasField("looked_at") else "never"
     return {"Commit": short(status.commit), "State": state, "Looked": polled, "Note": problem}
 
@@ -61,8 +62,8 @@ def deploy_warning(stack: FollowedStack) -> str:
     name, follows = stack.name, f"stack {stack.name} follows branch {stack.spec.branch} of {stack.spec.url}"
     undone = "this deploy is undone" if stack.spec.undo_drift else "commits overwrite the fields that they change"
     if stack.status.suspended:
-        return f"{follows} and is suspended: after `flota stack resume {name}`, {undone}"
-    return f"{follows}: {undone}; `flota stack suspend {name}` prevents that"
+        return f"{follows} and is suspended: after `flota stack resume {shell_words(name)}`, {undone}"
+    return f"{follows}: {undone}; `flota stack suspend {shell_words(name)}` prevents that"
 
 
 def _indented(status: FollowStatus) -> list[str]:
@@ -106,7 +107,10 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
             advice = as_lines(ways_out_of_hold(asked.name, status.run, is_followed=True))
             raise NotConverged(multiline([f"stack {asked.name} is held: {problem}", *advice]))
         if status.suspended and not status.run.id:
-            return say(f"Stack {asked.name} is suspended: `flota stack resume {asked.name}` deploys its newest commit")
+            return say(
+                f"Stack {asked.name} is suspended: "
+                f"`flota stack resume {shell_words(asked.name)}` deploys its newest commit"
+            )
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:
             if state in ("error", "failed"):
                 raise NotConverged(multiline([f"stack {asked.name}: {problem}", *_indented(status)]))

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from flota.client.errors import Missing
+from flota.model.command_lines import shell_words
 from flota.model.stack_records import is_record
 from flota.stacks.model import StackState
 from flota.stacks.records import from_config, unpack
@@ -103,4 +104,6 @@ def find_revision(revisions: Sequence[Revision], stack: str, number: int) -> Sta
         if each.revision.revision == number:
             return each.revision
     known = ", ".join(str(each.revision.revision) for each in revisions) or "none"
-    raise Missing(f"stack {stack} has no revision {number}; kept are: {known} (flota stack history {stack})")
+    raise Missing(
+        f"stack {stack} has no revision {number}; kept are: {known} (flota stack history {shell_words(stack)})"
+    )

@@ -19,6 +19,7 @@ from flota.base.processes.memory_budgets import PROGRAMS
 from flota.base.processes.programs import DEVNULL, PIPE, Child
 from flota.base.traffic.program_traffic import ProgramTraffic
 from flota.integrations.restic.access import MAX_REASON, ResticError
+from flota.model.command_lines import shell_words
 
 # SIGINT is the only signal after which restic 0.14 removes its lock.
 _WRAPPER = ("setpriv", "--pdeathsig", "INT")
@@ -63,7 +64,7 @@ async def run(
 ) -> bytes:
     """Run restic and return its last line of output. Progress resets the `timeout`. Raises ResticError."""
     if shutil.which(command[0]) is None:
-        raise ResticError(f"{command[0]} is not installed: apt-get install {command[0]}")
+        raise ResticError(f"{command[0]} is not installed: apt-get install {shell_words(command[0])}")
     priority = ("nice", "-n", "10") if timeout >= _LOW_PRIORITY_FROM else ()
     try:
         child = Child(

@@ -22,6 +22,7 @@ from flota.cli.take_over.hand_back.plan_text import ending_lines, plan_document,
 from flota.cli.take_over.hand_back.survey import survey
 from flota.cli.take_over.host import local_node
 from flota.cli.take_over.journal import Journal, Journals
+from flota.model.command_lines import shell_words
 
 _COMMAND = "stack hand-back"
 # A program that cannot use its data or settings usually ends within this time.
@@ -95,7 +96,8 @@ def _report_end(plan: Plan) -> None:
     facts = plan.facts
     echo(f"Disable the jobs that deploy {facts.project} to flota: while Docker is stopped, they would serve old data.")
     fail_with(
-        f"Docker has the data of {facts.project}, but {name} has failed since its start: see docker logs {name}"
+        f"Docker has the data of {facts.project}, but {name} has failed since its start: "
+        f"see docker logs {shell_words(name)}"
         for name in not_running(facts)
     )
     echo(*ending_lines(plan))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -17,6 +16,7 @@ from flota.cli.take_over.hand_back.facts import Facts, reported_volume
 from flota.cli.take_over.journal import Phase
 from flota.cli.take_over.mounts import users_of
 from flota.cli.take_over.report import hand_back_command
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.writers import data_binds, lasting_volumes
@@ -77,7 +77,10 @@ def readers_and_writers(directories: Iterable[str], containers: Sequence[Contain
     running = [container for container in containers if container.is_running]
     for directory in directories:
         for container, _ in users_of(directory, running):
-            yield f"container {container.name} uses {directory}, which is to be replaced: docker stop {container.name}"
+            yield (
+                f"container {container.name} uses {directory}, which is to be replaced: "
+                f"docker stop {shell_words(container.name)}"
+            )
 
 
 def not_running(facts: Facts) -> list[str]:
@@ -154,7 +157,7 @@ def _plan_copies(plan: Plan, chosen: Side | None) -> None:
 
 def _recreation(facts: Facts, *commands: str) -> str:
     """Return the way back that does not use Docker's present containers."""
-    down = f"docker compose -p {shlex.quote(facts.project)} down --remove-orphans"
+    down = f"docker compose -p {shell_words(facts.project)} down --remove-orphans"
     way = _way_on(facts, start.supplies(facts.own_specs, facts), down, *remote_binds.copy_commands(facts), *commands)
     return f"remove Docker's containers with their logs, and let Compose create new ones on the present data. {way}"
 
@@ -162,7 +165,7 @@ def _recreation(facts: Facts, *commands: str) -> str:
 def _way_on(facts: Facts, supplies: Iterable[start.Supply], *commands: str) -> str:
     """Return one command line that ends with a serving project. flota serves until its hand-back."""
     provisions = dict.fromkeys(supply.command for supply in supplies)
-    line = " && ".join([*provisions, *commands, f"docker compose -p {shlex.quote(facts.project)} up -d"])
+    line = " && ".join([*provisions, *commands, f"docker compose -p {shell_words(facts.project)} up -d"])
     return f"Run this in the folder of the stack's present files: {line}"
 
 
@@ -207,7 +210,7 @@ def _obstacles(plan: Plan) -> Iterator[str]:
         if directory in facts.mount_points or has_own_storage:
             yield (
                 f"{directory} is a mount point, so it cannot be replaced. Remove the stack, fill Docker's directories "
-                f"from flota volume export {shlex.quote(name)} and the other volumes, and then run {without}"
+                f"from flota volume export {shell_words(name)} and the other volumes, and then run {without}"
             )
 
 
@@ -236,7 +239,7 @@ def _way_to_space(plan: Plan, directories: Iterable[str], lacking: int, again: s
     makes_room = sum(facts.disks[directory].outdated_bytes for directory in outdated) >= lacking
     # While a copy would fail, Docker's volumes may be the only ones that can be read.
     if makes_room and not any(_obstacles(plan)):
-        removal = shlex.join(["docker", "volume", "rm", *(plan.copies[directory] for directory in outdated)])
+        removal = shell_words("docker", "volume", "rm", *(plan.copies[directory] for directory in outdated))
         return (
             f"{enlarge}. Or give up Docker's data from the day of the take-over, {_recreation(facts, removal, again)}"
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 
 from flota.cli.take_over.downtime import copy_line, expected_line
@@ -10,6 +9,7 @@ from flota.cli.take_over.facts import Size
 from flota.cli.take_over.guard import original_name
 from flota.cli.take_over.hand_back.destinations import misnamed
 from flota.cli.take_over.hand_back.plan import Plan, has_work, other_services
+from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 
 
@@ -52,7 +52,7 @@ def ending_lines(plan: Plan) -> Iterator[str]:
             "flota volume export gives their files."
         )
     if spare:
-        yield f"To free flota's space, once you have checked the data: flota volume rm {shlex.join(spare)}"
+        yield f"To free flota's space, once you have checked the data: flota volume rm {shell_words(*spare)}"
 
 
 def _downtime_lines(plan: Plan) -> Iterator[str]:

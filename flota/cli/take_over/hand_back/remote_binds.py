@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator
 from posixpath import normpath
 
 from flota.cli.provisioning.ssh_destinations import destination_for
 from flota.cli.take_over.hand_back.facts import Facts, RemoteBind
 from flota.client.addresses import parts_of
+from flota.model.command_lines import shell_words
 from flota.model.task_states import is_terminal
 from flota.specs.node_names import node_name
 from flota.specs.volumes.writers import data_binds
@@ -38,7 +38,7 @@ def copy_commands(facts: Facts) -> list[str]:
         _rsync(bind, *_exclusions(bind, facts), f"--backup-dir={normpath(bind.path)}.before-hand-back")
         for bind in facts.remote_binds
     ]
-    return [*checks, shlex.join(["flota", "service", "stop", *writers]), *copies]
+    return [*checks, shell_words("flota", "service", "stop", *writers), *copies]
 
 
 def _exclusions(bind: RemoteBind, facts: Facts) -> Iterator[str]:
@@ -54,11 +54,11 @@ def _exclusions(bind: RemoteBind, facts: Facts) -> Iterator[str]:
 
 def _rsync(bind: RemoteBind, *flags: str) -> str:
     user, host, port = parts_of(destination_for(bind.node))
-    login = [f"--rsh=ssh -p {port}"] if port else []
+    login = [f"--rsh=ssh -p {shell_words(port)}"] if port else []
     if user != "root":
         login.append("--rsync-path=sudo rsync")
     path = normpath(bind.path)
     if bind.newer_file != path:
         path += "/"
     source = f"{user}@{host}:{path}" if user else f"{host}:{path}"
-    return shlex.join([*_RSYNC, *login, *flags, source, path])
+    return shell_words(*_RSYNC, *login, *flags, source, path)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from posixpath import normpath
@@ -14,6 +13,7 @@ from flota.cli.take_over.differences import service_differences
 from flota.cli.take_over.guard import MISSING_NETWORK, original_name
 from flota.cli.take_over.hand_back.facts import Facts
 from flota.cli.take_over.images import version_difference
+from flota.model.command_lines import shell_words
 from flota.model.networks.network_options import PREDEFINED
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import max_replicas
@@ -65,8 +65,8 @@ def supplies(specs: Iterable[ServiceSpec], facts: Facts) -> Iterator[Supply]:
     """Yield what Docker lacks to create the containers of these services."""
     for spec in specs:
         names = image_names(spec)
-        load = f"flota image save {shlex.quote(names[-1])} | docker load"
-        command = load if names[-1] in facts.local_images else f"docker pull {shlex.quote(names[0])}"
+        load = f"flota image save {shell_words(names[-1])} | docker load"
+        command = load if names[-1] in facts.local_images else f"docker pull {shell_words(names[0])}"
         image = next(filter(None, map(facts.images.get, names)), None)
         if image is None:
             yield Supply(f"Docker lacks the image {names[0]}", command)
@@ -77,7 +77,7 @@ def supplies(specs: Iterable[ServiceSpec], facts: Facts) -> Iterator[Supply]:
             is_external = network.spec.annotations.labels.get(STACK) != facts.project and name not in PREDEFINED
             if is_external and name not in facts.docker_networks:
                 words = ["docker", "network", "create", *(["--internal"] if network.spec.internal else []), name]
-                yield Supply(f"Docker lacks the external network {name}", shlex.join(words))
+                yield Supply(f"Docker lacks the external network {name}", shell_words(*words))
 
 
 def changes(facts: Facts) -> Iterator[str]:
