@@ -171,10 +171,13 @@ def freed(index: Index, image_ids: Sequence[str], keys: Sequence[str] = ()) -> i
 
 
 def largest_built_step(index: Index) -> int:
-    """Return the size of the largest layer that a single built image has added. Failed builds do not count."""
-    users = Counter(layer for image in index.images.values() for layer in image.layers)
-    built = (image for image_id, image in index.images.items() if image.built or not image.is_from_registry(image_id))
-    return max((index.layers[layer].size for image in built for layer in image.layers if users[layer] == 1), default=0)
+    """Return the size of the largest layer that a built image adds to its base. Failed builds do not count."""
+    built: set[str] = set()
+    pulled: set[str] = set()
+    for image_id, image in index.images.items():
+        is_built = image.built or not image.is_from_registry(image_id)
+        (built if is_built else pulled).update(image.layers)
+    return max((index.layers[layer].size for layer in built - pulled), default=0)
 
 
 def is_removable(image: ImageRecord) -> bool:

@@ -4,6 +4,7 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -161,3 +162,11 @@ def test_a_build_that_fills_a_disk_with_enough_space_fails_alone(small: Node) ->
         with pytest.raises(ResourceExhausted):
             small.build("FROM busybox\nRUN head -c 3000000 /dev/urandom >first\nRUN cat /dev/zero >big")
     assert (revisions.kept(), revisions.removed) == (revisions.built, [])
+
+
+def test_builds_go_on_if_several_revisions_share_their_largest_layer(small: Node) -> None:
+    revisions = Revisions(small)
+    for packages, commit in product(range(8), range(2)):
+        dockerfile = f"FROM busybox\nRUN head -c 1900000 /dev/urandom >/packages-{packages}\nRUN echo {commit} >/app"
+        revisions.built.append(small.build(dockerfile, references=["app"]).id)
+    assert revisions.removed
