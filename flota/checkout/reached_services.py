@@ -1,9 +1,12 @@
-"""Leaves out the services that an operator's new variables reach, so that the rest of a commit can be read. Pure.
+"""Lets a commit be read without the values of an operator's new variables, to find what these values do.
 
-A placeholder is no valid port, number or keyword. A service that needs such a value is judged as wholly hers.
+Each variable gets a placeholder. That is no valid port, number or keyword, so a service that needs one is left out,
+and is judged as wholly hers.
 """
 
-from collections.abc import Callable, Collection, Iterator
+import re
+import secrets
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from flota.stacks.compose.interpolation import variables_in
 from flota.stacks.compose.tree import Items, Map, map_of
@@ -11,13 +14,51 @@ from flota.stacks.model import Stack
 
 # A label, because a service that extends a marked one inherits it.
 _MARK = "flota-reached-by-variables"
+_ALTERNATIVE = re.compile(r"\$\{(\w+):?\+")
+_ASSIGNMENT = re.compile(r"^(?:export )?(\w+)=(.*)", re.MULTILINE)
 
 
-def marking(variables: Collection[str], reaches: Callable[[str], bool]) -> Callable[[Map], None]:
-    """Return a hook that removes each key of a service with a text that has one of `variables` and `reaches` it."""
+class VariableUses:
+    """How the files of a commit use variables."""
+
+    def __init__(self, texts: Collection[str]) -> None:
+        # The variables that are only asked whether they are set.
+        self._conditions = {name for text in texts for name in _ALTERNATIVE.findall(text)}
+        # For each variable, those that env files build from it.
+        self._built_from: dict[str, set[str]] = {}
+        for text in texts:
+            for name, value in _ASSIGNMENT.findall(text):
+                for source in variables_in(value):
+                    self._built_from.setdefault(source, set()).add(name)
+
+    def derived_from(self, names: Iterable[str]) -> set[str]:
+        """Return these variables, and all that are built from them."""
+        found = set(names)
+        pending = list(found)
+        while pending:
+            added = self._built_from.get(pending.pop(), set()) - found
+            found |= added
+            pending += added
+        return found
+
+    def placeholders(self, values: Mapping[str, str]) -> dict[str, str]:
+        """Return a placeholder for each value. It is random, because a value that equals it would seem to do nothing.
+
+        `${NAME:+text}` would give the same text for a placeholder as for her value, so such a variable stays unset.
+        """
+        word = f"unset{secrets.token_hex(8)}"
+        return {
+            name: f"/{word}" if value.startswith("/") else word
+            for name, value in values.items()
+            if self._conditions.isdisjoint(self.derived_from([name]))
+        }
+
+
+def marking(variables: Collection[str]) -> Callable[[Map], None]:
+    """Return a hook that marks each service that uses one of `variables`, and removes the keys that use them."""
 
     def is_reached(value: object) -> bool:
-        return any(reaches(text) and not variables_in(text).isdisjoint(variables) for text in _texts(value))
+        return any(not variables_in(text).isdisjoint(variables) for text in _texts(value))
 
     def mark(tree: Map) -> None:
         services = tree.get("services")

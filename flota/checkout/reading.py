@@ -3,8 +3,6 @@
 import copy
 import json
 import os
-import re
-import secrets
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import starmap
@@ -16,7 +14,7 @@ from flota.checkout.builds import COMMIT, build_all, supplied_builds
 from flota.checkout.exposed_values import exposed_values
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
-from flota.checkout.reached_services import marking, remove_marked
+from flota.checkout.reached_services import VariableUses, marking, remove_marked
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
 from flota.client.session import Session
@@ -47,7 +45,6 @@ from flota.v1.types_pb2 import Mount
 _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED)
 # The maximum number of unset variables that an error lists.
 _MAX_NAMED = 8
-_ALTERNATIVE = re.compile(r"\$\{\w+:?\+")
 _BUILD_FAILED = "the build failed: "
 
 
@@ -135,17 +132,21 @@ def _load_accepted(request: ReadCommitRequest, checkout: Checkout, output: Build
     earlier = copy.deepcopy(request)
     earlier.variables_file = request.accepted_variables_file
     earlier.checks_variables = False
-    # The files may require a variable that only the operator has set, such as a new password or a path. Its placeholder
-    # is random, because a value of hers that equals it would seem to have no effect.
-    word, hers = f"unset{secrets.token_hex(8)}", _variables(request, output, {})
-    placeholders = {name: f"/{word}" if value.startswith("/") else word for name, value in hers.items()}
     with suppress(ComposeError, ClientError, GitError):
         return _load(earlier, checkout, output, ReadCommitResponse())
-    # `${NAME:+text}` gives the same text for a placeholder as for her value.
-    for reaches in (lambda text: bool(_ALTERNATIVE.search(text)), lambda text: True):
+    # The files may require a variable that only the operator has set, such as a new password or a path.
+    texts: list[str] = []
+    _load(request, checkout, output, ReadCommitResponse(), texts=texts)
+    try:
+        accepted = _variables(earlier, output, {})
+    except GitError:
+        return None
+    new = {name: value for name, value in _variables(request, output, {}).items() if name not in accepted}
+    uses = VariableUses(texts)
+    placeholders = uses.placeholders(new)
+    for prepare in (None, marking(uses.derived_from(new))):
         with suppress(ComposeError, ClientError, GitError):
-            new = hers.keys() - _variables(earlier, output, {}).keys()
-            stack = _load(earlier, checkout, output, ReadCommitResponse(), placeholders, marking(new, reaches))
+            stack = _load(earlier, checkout, output, ReadCommitResponse(), placeholders, prepare)
             remove_marked(stack)
             return stack
     return None
@@ -214,7 +215,9 @@ def _load(
     answer: ReadCommitResponse,
     defaults: Mapping[str, str] | None = None,
     prepare: Callable[[Map], None] | None = None,
+    texts: list[str] | None = None,
 ) -> Stack:
+    """Return the commit's stack. `texts` receives the content of each file that is read."""
     encrypted: set[str] = set()
 
     def opened(path: str, data: bytes) -> bytes:
@@ -222,6 +225,8 @@ def _load(
         if plain is not data:
             encrypted.add(os.path.basename(path))
             output.hide_values(plain)
+        if texts is not None:
+            texts.append(plain.decode(errors="replace"))
         return plain
 
     def public(text: str) -> str:

@@ -199,10 +199,19 @@ def test_the_effects_of_an_operators_variables_leave_out_values_of_the_environme
     assert answer.effects.services["shop_web"].paths == ["task/container/user"]
 
 
-def test_an_operators_required_port_in_an_included_file_reaches_only_its_service(read):
-    files = {
-        "compose.yml": "include: [web.yml]\nservices: {proxy: {image: busybox}}",
-        "web.yml": WEB % "ports: ['${PORT:?}:80']",
-    }
-    answer = read(files, secret=b"PORT=8080", accepted=b"")
+@pytest.mark.parametrize(
+    "files",
+    [{"web.yml": WEB % "ports: ['${PORT:?}:80']"}, {"web.yml": WEB % "ports: ['$P:80']", ".env": "P=${PORT:?}"}],
+    ids=["included", "through .env"],
+)
+def test_an_operators_required_port_reaches_only_its_service(read, files):
+    main = {"compose.yml": "include: [web.yml]\nservices: {proxy: {image: busybox}}"}
+    answer = read(main | files, secret=b"PORT=8080", accepted=b"")
     assert {name: list(effect.paths) for name, effect in answer.effects.services.items()} == {"shop_proxy": []}
+
+
+@pytest.mark.parametrize("dotenv", ["M=${DIR:+/etc:}", "D=$DIR\nM=${D:+/etc:}"])
+def test_a_placeholder_does_not_hide_the_effect_of_an_alternative(read, dotenv):
+    files = {"compose.yml": WEB % "environment: {A: '${WORD:?}'}, volumes: ['${M}/srv']", ".env": dotenv}
+    answer = read(files, secret=b"WORD=a\nDIR=a", accepted=b"")
+    assert any("mounts" in path for path in answer.effects.services["shop_web"].paths)
