@@ -47,6 +47,13 @@ class Connection:
         """Reset the stream of the latest request."""
         self.send(RST_STREAM, _CANCEL.to_bytes(4))
 
+    @contextmanager
+    def in_one_packet(self) -> Iterator[None]:
+        """Make the frames that the block sends arrive together."""
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+        yield
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
+
     def status(self) -> int:
         """Wait for the status of the latest request. Return 0 if its stream is reset instead."""
         while True:

@@ -112,3 +112,31 @@ def test_leaving_is_an_error_of_the_task_only_before_the_answer(front: ReversePr
     wait_until(lambda: not any(one.in_progress for _, one in counters(statistics(), backends)), "all have ended")
     (counted,) = traffic.count(1, statistics())
     assert (counted.baseline.requests, counted.baseline.errors) == (len(WAYS), errors)
+
+
+def cancel_during_auth(front: ReverseProxy, task: int, times: int) -> None:
+    """Cancel requests while the auth service hangs. Each must end its request to that service."""
+    routes = f"a.test,auth=http://login:{task}/hang", f"b.test,auth=http://login:{task}/"
+    front.serve(state_of([service("app", *routes, port=task), service("login", "login.test", port=task)]))
+    with http2.connected(front) as client:
+        for _ in range(times):
+            client.begin("GET", "a.test/")
+            assert Stalling.seen.get(timeout=30) == "waits"
+            client.cancel()
+            # The script's own timeout is 30 seconds.
+            assert Stalling.seen.get(timeout=20) == "closed"
+        client.begin("GET", "b.test/")
+        assert client.status() == 200
+
+
+def test_a_request_that_the_proxy_answers_itself_ends_with_its_client(front: ReverseProxy, task: int) -> None:
+    cancel_during_auth(front, task, 10)
+    with http2.connected(front) as client:
+        for _ in range(10):
+            with client.in_one_packet():
+                client.begin("GET", "unknown.test/")
+                client.cancel()
+        client.begin("GET", "unknown.test/")
+        assert client.status() == 404
+        socket = front.proxy.directory / "admin"
+        wait_until(lambda: "fe=door" not in front.run(admin.ask(socket, "show sess")), "all streams have ended")
