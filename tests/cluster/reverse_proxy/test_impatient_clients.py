@@ -3,7 +3,7 @@
 import queue
 import socketserver
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 import pytest
@@ -96,21 +96,27 @@ def test_a_hung_route_is_reported_but_not_one_that_also_answers(front: ReversePr
     assert {target.place for target, _ in found} == hung.keys()
 
 
-@pytest.mark.parametrize(("path", "errors"), [("hang", len(WAYS)), ("events", 0)])
-def test_leaving_is_an_error_of_the_task_only_before_the_answer(front: ReverseProxy, task: int, path, errors) -> None:
+@pytest.mark.parametrize(("path", "polls", "errors"), [("hang", 0, len(WAYS)), ("hang", 20, 1), ("events", 0, 0)])
+def test_leaving_before_the_answer_is_an_error_in_proportion_to_all_requests(
+    front: ReverseProxy, task: int, path: str, polls: int, errors: int
+) -> None:
     front.serve(state := state_of([service("app", "a.test", port=task)]))
     traffic = Traffic(socket := front.proxy.directory / "admin", lambda: 1)
     traffic.take(replace(target, measured=True) for target in state.targets)
     traffic.count(1, "")
-    for way in WAYS:
-        give_up(front, f"a.test/{path}", *way)
 
     def statistics() -> str:
         return front.run(admin.ask(socket, "show stat -1 4 -1"))
 
     backends = [state.targets[0].backend]
-    wait_until(lambda: not any(one.in_progress for _, one in counters(statistics(), backends)), "all have ended")
-    (counted,) = traffic.count(1, statistics())
+    with ExitStack() as stack:
+        for _ in range(polls):
+            stack.enter_context(front.connect(False)).sendall(b"GET /hang HTTP/1.1\r\nHost: a.test\r\n\r\n")
+            assert Stalling.seen.get(timeout=30) == "waits"
+        for way in WAYS:
+            give_up(front, f"a.test/{path}", *way)
+        wait_until(lambda: sum(one.in_progress for _, one in counters(statistics(), backends)) == polls, "all left")
+        (counted,) = traffic.count(1, statistics())
     assert (counted.baseline.requests, counted.baseline.errors) == (len(WAYS), errors)
 
 
