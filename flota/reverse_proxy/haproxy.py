@@ -8,6 +8,7 @@ otherwise. A process is also replaced after an update of HAProxy or its librarie
 
 import asyncio
 import copy
+import fcntl
 import grp
 import json
 import os
@@ -55,6 +56,8 @@ _REPLACED_OOM_SCORE = 900
 # This path appears in the password checker's command line, so that a restarted worker can find the process.
 _CHECKER = "password-checker"
 _LOG_PIPE = "log-pipe"
+# Bytes that are kept of a process's stderr. HAProxy prints a line for each request that is cancelled during a script.
+_OUTPUT_SIZE = 256 << 10
 
 # Runs a function on a thread in the ingress network's namespace.
 Inside = Callable[[Callable[[], "subprocess.Popen[bytes]"]], Awaitable["subprocess.Popen[bytes]"]]
@@ -381,23 +384,23 @@ class Proxy:
 
     async def _run(self, program: str, command: list[str], log: BinaryIO | None = None) -> None:
         """Start HAProxy, and make it the newest process once it answers. Raises HAProxyError."""
-        output_file = self.directory / "said"
         # Each process gets its own admin socket. With the same name, both processes would listen on one socket.
         admin = self.directory / f"admin{self._next}"
         version = file_versions.version(program)
-        process = await self._inside(lambda: _run(command, output_file, log, self._next))
-        self._processes.append(process)
-        try:
-            async with asyncio.timeout(_LIMIT):
-                while await _answering(admin) != process.pid:
-                    if (status := process.poll()) is not None:
-                        raise HAProxyError(f"haproxy does not start: {_why_ended(program, status, output_file)}")
-                    await asyncio.sleep(_CHECK_SECONDS)
-        except BaseException as error:
-            process.terminate()
-            if isinstance(error, TimeoutError):
-                raise HAProxyError("haproxy did not answer in time after its start") from None
-            raise
+        with _bounded_file() as output:
+            process = await self._inside(lambda: _run(command, output, log, self._next))
+            self._processes.append(process)
+            try:
+                async with asyncio.timeout(_LIMIT):
+                    while await _answering(admin) != process.pid:
+                        if (status := process.poll()) is not None:
+                            raise HAProxyError(f"haproxy does not start: {_why_ended(program, status, output)}")
+                        await asyncio.sleep(_CHECK_SECONDS)
+            except BaseException as error:
+                process.terminate()
+                if isinstance(error, TimeoutError):
+                    raise HAProxyError("haproxy did not answer in time after its start") from None
+                raise
         (link := self.directory / "newest").unlink(missing_ok=True)
         link.symlink_to(admin.name)
         link.rename(self._admin)
@@ -505,20 +508,27 @@ def _start_order(pid: int) -> tuple[int, int]:
     return 0, pid
 
 
-def _run(command: list[str], output_file: Path, log: BinaryIO | None, name: str) -> "subprocess.Popen[bytes]":
-    with open(output_file, "wb") as output:
-        return subprocess.Popen(
-            within(PROXY, command), stdin=subprocess.DEVNULL, stdout=log or subprocess.DEVNULL, stderr=output,
-            start_new_session=True, env=os.environ | {"FLOTA_PROCESS": name},
-        )  # fmt: skip
+def _bounded_file() -> BinaryIO:
+    """Return a file in memory that refuses writes beyond _OUTPUT_SIZE, also while no worker runs."""
+    descriptor = os.memfd_create("haproxy-stderr", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    os.ftruncate(descriptor, _OUTPUT_SIZE)
+    fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+    return open(descriptor, "r+b", buffering=0)
 
 
-def _why_ended(program: str, status: int, output_file: Path) -> str:
+def _run(command: list[str], output: BinaryIO, log: BinaryIO | None, name: str) -> "subprocess.Popen[bytes]":
+    return subprocess.Popen(
+        within(PROXY, command), stdin=subprocess.DEVNULL, stdout=log or subprocess.DEVNULL, stderr=output,
+        start_new_session=True, env=os.environ | {"FLOTA_PROCESS": name},
+    )  # fmt: skip
+
+
+def _why_ended(program: str, status: int, output: BinaryIO) -> str:
     if status == -signal.SIGKILL:
         return PROXY.explain_kill(program)
     if status < 0:
         return f"{program} crashed ({signal.strsignal(-status)}): apt-get install --reinstall haproxy"
-    return _first_alert(output_file.read_text(errors="replace"))
+    return _first_alert(os.pread(output.fileno(), output.tell(), 0).decode(errors="replace"))
 
 
 def _first_alert(output: str) -> str:

@@ -5,10 +5,12 @@ import socketserver
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from flota.reverse_proxy import admin, capacity
+from flota.reverse_proxy import haproxy as proxy_process
 from flota.reverse_proxy.failing_routes import FailureRates, read_counters
 from flota.reverse_proxy.traffic import Traffic, counters
 from tests.cluster.reverse_proxy import http2
@@ -146,3 +148,11 @@ def test_a_request_that_the_proxy_answers_itself_ends_with_its_client(front: Rev
         assert client.status() == 404
         socket = front.proxy.directory / "admin"
         wait_until(lambda: "fe=door" not in front.run(admin.ask(socket, "show sess")), "all streams have ended")
+
+
+def test_cancelled_requests_cannot_make_the_output_grow(front: ReverseProxy, task: int, monkeypatch) -> None:
+    monkeypatch.setattr(proxy_process, "_OUTPUT_SIZE", 4096)
+    cancel_during_auth(front, task, 80)
+    output = Path(f"/proc/{front.proxy.pid}/fd/2").read_bytes()
+    assert b"Lua function 'auth'" in output
+    assert len(output) == 4096
