@@ -64,13 +64,16 @@ class Connection:
                 return _STATUSES.get(payload[0]) or int(payload[2:5])
 
     def body(self) -> tuple[bytes, bool]:
-        """Read the latest response to its end. Return its body, and whether its stream has ended without a reset."""
+        """Read the latest response to its end. Return its body, and whether it has ended without an error."""
         received = b""
         while True:
             kind, flags, stream, payload = self._frame()
             if stream == self.stream and kind == DATA:
                 received += payload
                 self._widen_windows(len(payload))
+            # After the body, only trailers may come, and they end the stream (RFC 9113, 8.1).
+            if stream == self.stream and kind == HEADERS and received and not flags & END_STREAM:
+                return received, False
             if stream == self.stream and (kind == RST_STREAM or (kind in (DATA, HEADERS) and flags & END_STREAM)):
                 return received, kind != RST_STREAM
 

@@ -96,9 +96,10 @@ def test_a_cut_off_response_resets_its_stream(front: ReverseProxy) -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_the_response_of_a_lost_task_resets_its_stream(front: ReverseProxy, method: str) -> None:
+@pytest.mark.parametrize("name", ["after-chunk", "larger"])
+def test_the_response_of_a_lost_task_ends_with_an_error(front: ReverseProxy, method: str, name: str) -> None:
     with http2.connected(front) as client:
-        client.begin(method, "a.test/after-chunk/silence")
+        client.begin(method, f"a.test/{name}/silence")
         assert client.status() == 200
         front.serve(state_of([service("plain", "a.test,access-log", port=1)], tasks=0))
         front.run(front.proxy.end_connections(frozenset({"plain.1"})))
