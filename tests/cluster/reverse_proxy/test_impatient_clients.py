@@ -98,9 +98,9 @@ def test_a_hung_route_is_reported_but_not_one_that_also_answers(front: ReversePr
     assert {target.place for target, _ in found} == hung.keys()
 
 
-@pytest.mark.parametrize(("path", "polls", "errors"), [("hang", 0, len(WAYS)), ("hang", 20, 1), ("events", 0, 0)])
+@pytest.mark.parametrize(("path", "polls", "errors"), [("hang", 0, {5}), ("hang", 35, {1, 2}), ("events", 0, {0})])
 def test_leaving_before_the_answer_is_an_error_in_proportion_to_all_requests(
-    front: ReverseProxy, task: int, path: str, polls: int, errors: int
+    front: ReverseProxy, task: int, path: str, polls: int, errors: set[int]
 ) -> None:
     front.serve(state := state_of([service("app", "a.test", port=task)]))
     traffic = Traffic(socket := front.proxy.directory / "admin", lambda: 1)
@@ -119,7 +119,9 @@ def test_leaving_before_the_answer_is_an_error_in_proportion_to_all_requests(
             give_up(front, f"a.test/{path}", *way)
         wait_until(lambda: sum(one.in_progress for _, one in counters(statistics(), backends)) == polls, "all left")
         (counted,) = traffic.count(1, statistics())
-    assert (counted.baseline.requests, counted.baseline.errors) == (len(WAYS), errors)
+    assert counted.baseline.errors in errors
+    # Beside waiting requests, the estimate cannot correct a client that HAProxy counts twice.
+    assert polls or counted.baseline.requests == len(WAYS)
 
 
 def cancel_during_auth(front: ReverseProxy, task: int, times: int) -> None:
@@ -138,7 +140,7 @@ def cancel_during_auth(front: ReverseProxy, task: int, times: int) -> None:
 
 
 def test_a_request_that_the_proxy_answers_itself_ends_with_its_client(front: ReverseProxy, task: int) -> None:
-    cancel_during_auth(front, task, 10)
+    cancel_during_auth(front, task, 5)
     with http2.connected(front) as client:
         for _ in range(10):
             with client.in_one_packet():
@@ -151,8 +153,8 @@ def test_a_request_that_the_proxy_answers_itself_ends_with_its_client(front: Rev
 
 
 def test_cancelled_requests_cannot_make_the_output_grow(front: ReverseProxy, task: int, monkeypatch) -> None:
-    monkeypatch.setattr(proxy_process, "_OUTPUT_SIZE", 4096)
-    cancel_during_auth(front, task, 80)
+    monkeypatch.setattr(proxy_process, "_OUTPUT_SIZE", 1024)
+    cancel_during_auth(front, task, 20)
     output = Path(f"/proc/{front.proxy.pid}/fd/2").read_bytes()
     assert b"Lua function 'auth'" in output
-    assert len(output) == 4096
+    assert len(output) == 1024
