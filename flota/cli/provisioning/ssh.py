@@ -149,7 +149,7 @@ class Machine:
         # Use files instead of pipes, because the SSH control master may keep its output open.
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             try:
-                process = await asyncio.create_subprocess_exec(  # noqa: TID251 - base.programs needs Linux
+                process = await asyncio.create_subprocess_exec(  # noqa: TID251 - programs.py needs Linux
                     *command, shlex.join(argv), stdin=asyncio.subprocess.PIPE, stdout=out, stderr=err
                 )
             except OSError as error:

@@ -2,6 +2,7 @@
 
 import time
 from datetime import UTC, datetime, timedelta
+from unittest.mock import patch
 
 import pytest
 from cryptography import x509
@@ -16,12 +17,12 @@ ADVICE = "run flota swarm leave, then what flota swarm join-token worker prints 
 
 
 def certificate() -> x509.Certificate:
-    """Return a certificate that is valid from NOW until 30 August."""
+    """Return a certificate that is valid from NOW until 30 August. Only stored ones of 0.2.0 have so late a start."""
     root, key = create_root()
     request, _ = create_request()
-    return x509.load_pem_x509_certificate(
-        Signer(root, key).sign(request, "n1", NodeRole.NODE_ROLE_WORKER, "c1", now=NOW)
-    )
+    with patch("flota.manager.ca.certificates.EARLIEST", NOW):
+        chain = Signer(root, key).sign(request, "n1", NodeRole.NODE_ROLE_WORKER, "c1", now=NOW)
+    return x509.load_pem_x509_certificate(chain)
 
 
 MINE = certificate()

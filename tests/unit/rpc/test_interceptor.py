@@ -289,7 +289,7 @@ async def test_a_follower_forwards_calls_with_the_callers_identity(cluster: Clus
         async with node_channel(cluster.identity("w1", WORKER), follower) as channel:
             call = dispatcher_pb2_grpc.DispatcherStub(channel).Heartbeat(dispatcher_pb2.HeartbeatRequest())
             assert await status_of(call) == (grpc.StatusCode.NOT_FOUND, "w1")
-            assert (await call.trailing_metadata())["flota-reason"] == "no-session"
+            assert (await call.trailing_metadata())["flota-reason"] == "not-a-manager"
             call = control_pb2_grpc.ControlStub(channel).GetCluster(control_pb2.GetClusterRequest())
             assert (await status_of(call))[0] == grpc.StatusCode.PERMISSION_DENIED
         async with node_channel(cluster.identity("m3", MANAGER), follower) as channel:

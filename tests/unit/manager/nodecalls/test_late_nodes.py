@@ -9,13 +9,13 @@ import pytest
 from flota.cli.provisioning import network_test
 from flota.manager.nodecalls import NetworkCheckCalls, checks
 from flota.manager.store import LocalProposer, Store
-from flota.rpc.errors import PermissionDenied, Unavailable
+from flota.rpc.errors import Unavailable
 from flota.v1.checks_pb2 import CheckNetworksRequest, HoldTrialResponse, NetworkReport
 from flota.v1.control_pb2 import GetClusterResponse, ListNodesResponse
 from flota.v1.objects_pb2 import Node
 from tests.unit.worker.node import virtual
 
-SLOW, UNREACHABLE, OLD = TimeoutError(), Unavailable("it does not answer"), PermissionDenied("managers cannot call it")
+SLOW, UNREACHABLE = TimeoutError(), Unavailable("it does not answer")
 
 
 class Nodes:
@@ -49,7 +49,6 @@ class Nodes:
         ("m1 new", {"new": [UNREACHABLE, UNREACHABLE]}, "new", "check the load"),
         ("m1 new", {"m1": [SLOW, SLOW]}, "m1", "check the load"),
         ("m1 w1 new", {"w1": [SLOW, SLOW]}, "", "check the load"),
-        ("m1 new", {"new": [OLD, OLD]}, "", "upgrade flota there"),
     ],
 )
 async def test_an_added_node_that_was_not_tested_fails_the_command(names, problems, late, advice, monkeypatch, capsys):

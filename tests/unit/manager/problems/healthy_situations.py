@@ -322,7 +322,7 @@ TESTED_ELSEWHERE = {
     "test_the_presented_certificate_is_checked_instead_of_the_stored_one",
     "node-component-failing": f"{_CONDITIONS}::test_a_background_task_that_keeps_raising_is_a_condition",
     "node-connection-table-full": f"{_NODES}::test_a_busy_connection_table_is_not_full",
-    "node-disk-full": "unit/worker/test_node_checks.py::"
+    "node-disk-full": "unit/worker/cluster/test_node_checks.py::"
     "test_a_volume_disk_is_reported_nearly_full_and_then_full_with_hysteresis",
     "node-disk-read-only": f"{_NODES}::test_a_disk_may_be_read_only_for_a_moment",
     "node-firewall-drops": "unit/overlay/firewall/test_node_rules.py::"
@@ -343,11 +343,11 @@ TESTED_ELSEWHERE = {
     "subnet-conflict": f"{_RULES}::test_a_subnet_that_overlaps_a_route_is_reported",
     "swarm-backup-missing": "unit/manager/volumes/backups/test_changes.py::"
     "test_volume_backups_without_a_backup_of_the_swarm_are_a_problem",
-    "take-over-unfinished": "unit/worker/test_take_overs.py::"
+    "take-over-unfinished": "unit/worker/cluster/test_take_overs.py::"
     "test_a_project_that_the_user_has_started_in_docker_is_not_down",
     "task-not-accepting": "unit/overlay/probing/data_path/test_listeners.py::"
     "test_only_a_lasting_full_queue_of_a_target_port_is_reported",
-    "task-oom-kills": "unit/worker/test_node_checks.py::"
+    "task-oom-kills": "unit/worker/cluster/test_node_checks.py::"
     "test_only_repeated_and_recent_oom_kills_of_a_running_task_are_reported",
     "task-stuck": f"{_NODES}::test_a_task_whose_cleanup_is_slow_or_repeated_is_not_stuck",
     "update-stalled": _STALLS,
