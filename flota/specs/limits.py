@@ -5,6 +5,8 @@ This module has no imports, so that workers can use it without loading anything 
 
 # More tasks than any cluster needs. The limit keeps a typo from exhausting the managers' memory.
 MAX_TASKS = 1_000_000
+# A change writes a spec four times: twice in the service, and twice in its history. That must fit into a transaction.
+MAX_SPEC_BYTES = 256 << 10
 # The default limit on one service's tasks per node. Without it, tasks that reserve no resources would always fit.
 DEFAULT_REPLICAS_PER_NODE = 500
 # 0.001 CPU and 4 MiB: below that, the kernel's controllers do not work as expected.
@@ -21,3 +23,11 @@ ALL_OF_NODE = -1
 CGROUP_REMEDY = (
     "add cgroup_enable=memory to the kernel's command line (Raspberry Pi: /boot/firmware/cmdline.txt), and reboot"
 )
+
+
+def spec_too_large(size: int) -> str:
+    """The refusal of a service's spec of `size` bytes."""
+    return (
+        f"the service's spec is too large: it has {size:,} bytes, at most {MAX_SPEC_BYTES:,} are allowed; "
+        "put large values into configs or secrets"
+    )

@@ -4,7 +4,17 @@
 data and functions a template may use.
 """
 
-from flota.templates.engine import Row, Strings, Template, UnknownFunction, to_json, to_text
+from flota.templates.engine import Budget, OverBudget, Row, Strings, Template, UnknownFunction, to_json, to_text
 from flota.templates.parser import TemplateError
 
-__all__ = ["Row", "Strings", "Template", "TemplateError", "UnknownFunction", "to_json", "to_text"]
+__all__ = [
+    "Budget",
+    "OverBudget",
+    "Row",
+    "Strings",
+    "Template",
+    "TemplateError",
+    "UnknownFunction",
+    "to_json",
+    "to_text",
+]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -36,6 +37,24 @@ _PRINTF = re.compile(r"%([-+ #0]*\d{0,4}(?:\.\d{1,4})?)([vsdqfgxt%])")
 LARGEST = 16 << 20
 MAX_STEPS = 1_000_000
 _TOO_LARGE = f"the text becomes larger than {LARGEST >> 20}MiB"
+_CHARACTERS_PER_STEP = 256
+
+
+class OverBudget(TemplateError):
+    """The templates have used up their budget. The message quotes no data."""
+
+
+class Budget:
+    """The steps that several templates may take together. Each operand counts, and so does the size of the values."""
+
+    def __init__(self, steps: int) -> None:
+        self._steps = self._left = steps
+
+    def spend(self, steps: int) -> None:
+        """Raises OverBudget."""
+        self._left -= steps
+        if self._left < 0:
+            raise OverBudget(f"the task's templates take more than {self._steps:,} steps")
 
 
 class UnknownFunction(TemplateError):
@@ -49,10 +68,13 @@ class Template:
         """Unless `literal`, \\t and \\n become a tab and a newline, as on Docker's command line."""
         self.nodes = parse_template(text if literal else text.replace("\\t", "\t").replace("\\n", "\n"))
 
-    def render(self, data: object, functions: Mapping[str, Callable[..., object]] | None = None) -> str:
+    def render(
+        self, data: object, functions: Mapping[str, Callable[..., object]] | None = None, budget: Budget | None = None
+    ) -> str:
         """Render `data`, with `functions` added to the built-in ones. Raises TemplateError."""
         output: list[str] = []
-        _Run(data, output, _FUNCTIONS if functions is None else {**_FUNCTIONS, **functions}).nodes(self.nodes, data)
+        known = _FUNCTIONS if functions is None else {**_FUNCTIONS, **functions}
+        _Run(data, output, known, budget or Budget(sys.maxsize)).nodes(self.nodes, data)
         return "".join(output)
 
     def fields(self) -> list[str]:
@@ -131,7 +153,10 @@ def _paths_of(nodes: Iterable[object]) -> Iterator[tuple[str, ...]]:
 
 
 class _Run:
-    def __init__(self, root: object, output: list[str], functions: Mapping[str, Callable[..., object]]) -> None:
+    def __init__(
+        self, root: object, output: list[str], functions: Mapping[str, Callable[..., object]], budget: Budget
+    ) -> None:
+        self._spend = budget.spend
         self._functions = functions
         self._variables: list[dict[str, object]] = [{"$": root}]
         self._output = output
@@ -156,6 +181,7 @@ class _Run:
             raise TemplateError(f"it has more than {MAX_STEPS:,} steps")
 
     def _put(self, text: str) -> None:
+        self._spend(1 + _weight(text))
         self._size += len(text)
         if self._size > LARGEST:
             raise TemplateError(_TOO_LARGE)
@@ -178,6 +204,7 @@ class _Run:
         items: list[tuple[object, object]]
         if isinstance(value, int) and value > MAX_STEPS:
             raise TemplateError(f"range goes over more than {MAX_STEPS:,} numbers")
+        self._spend(max(value, 0) if isinstance(value, int) else _weight(value))
         if isinstance(value, Mapping):
             items = sorted(value.items())
         elif isinstance(value, list | tuple):
@@ -209,6 +236,7 @@ class _Run:
         return value
 
     def _evaluate(self, part: object, dot: object) -> object:
+        self._spend(1)
         match part:
             case Literal(value=value):
                 return value
@@ -249,7 +277,22 @@ class _Run:
         function = self._functions.get(call.name)
         if function is None:
             raise UnknownFunction(f"function {call.name!r} not defined{_did_you_mean(call.name, self._functions)}")
-        return _applied(call.name, function, [*(self._evaluate(argument, dot) for argument in call.arguments), *last])
+        arguments = [*(self._evaluate(argument, dot) for argument in call.arguments), *last]
+        # These two do not read the whole of their first argument.
+        is_lookup = call.name in ("index", "len")
+        self._spend(sum(map(_weight, arguments[is_lookup:])) + 1)
+        value = _applied(call.name, function, arguments)
+        self._spend(0 if is_lookup else _weight(value))
+        return value
+
+
+def _weight(value: object) -> int:
+    """The steps that it takes to read or build a value."""
+    if isinstance(value, str):
+        return len(value) // _CHARACTERS_PER_STEP
+    if isinstance(value, dict):
+        value = list(value.values())
+    return len(value) + sum(map(_weight, value)) if isinstance(value, list | tuple) else 0
 
 
 def _applied(name: str, function: Callable[..., object], arguments: Sequence[object]) -> object:

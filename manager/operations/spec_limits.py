@@ -1,4 +1,4 @@
-"""Limits the size of a new service spec, and the work of its templates.
+"""Limits the size of a new service spec, and the work of its templates and patterns.
 
 A spec that is stored already may exceed these limits. It can be changed in any way that does not add to the excess.
 """
@@ -6,14 +6,26 @@ A spec that is stored already may exceed these limits. It can be changed in any 
 from collections import Counter
 
 from flota.manager.store import Transaction
+from flota.model.error_texts import quoted, shortened
 from flota.rpc.errors import InvalidArgument
-from flota.specs.services.task_templates import takes_at_most, templates_of
+from flota.specs.limits import MAX_SPEC_BYTES, spec_too_large
+from flota.specs.patterns import Pattern
+from flota.specs.services.task_templates import (
+    FIELD_STEPS,
+    NAME_STEPS,
+    example_task,
+    field_templates,
+    is_admissible,
+    name_templates,
+    takes_at_most,
+)
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
-# A change writes a spec four times: twice in the service, and twice in its history. That must fit into a transaction.
-MAX_SPEC_BYTES = 256 << 10
-MAX_TEMPLATE_STEPS = 100_000
+_TEMPLATES = (
+    (name_templates, NAME_STEPS, "hostname and mount sources"),
+    (field_templates, FIELD_STEPS, "variables, mounts and log options"),
+)
 # A spec at the limit may still grow by this much, for more replicas, another image or a new registry login.
 _SMALL_CHANGE = 4 << 10
 # No release has stored a spec of this size, and a series of small changes ends here.
@@ -27,24 +39,30 @@ def check_size(tx: Transaction, spec: ServiceSpec, stored: Service | None) -> No
         return
     if any(size <= min(known.ByteSize() + _SMALL_CHANGE, _CEILING) for known in _stored_specs(tx, stored)):
         return
-    raise InvalidArgument(
-        f"the service's spec is too large: it has {size:,} bytes, at most {MAX_SPEC_BYTES:,} are allowed; "
-        "put large values into configs or secrets"
-    )
+    raise InvalidArgument(spec_too_large(size))
 
 
 def check_template_work(tx: Transaction, spec: ServiceSpec, stored: Service | None) -> None:
-    """Raise InvalidArgument if the templates of one task can take too many steps. References must be resolved."""
-    templates = _templates(tx, spec)
-    if _is_within_limit(templates, spec):
-        return
-    for known in _stored_specs(tx, stored):
-        if templates <= _templates(tx, known) and not _is_within_limit(templates, known):
-            return
-    raise InvalidArgument(
-        f"the templates of service {spec.annotations.name} can take more than {MAX_TEMPLATE_STEPS:,} steps "
-        "for a task: use shorter loops and texts"
-    )
+    """Raise InvalidArgument if a task's templates take too many steps, or RE2 cannot match a pattern of its log."""
+    known = _stored_specs(tx, stored)
+    for templates_in, steps, where in _TEMPLATES:
+        templates = templates_in(spec.task)
+        if _is_within_limit(steps, templates, spec):
+            continue
+        kept = (one for one in known if Counter(templates) <= Counter(templates_in(one.task)))
+        if all(_is_within_limit(steps, templates, one) for one in kept):
+            raise InvalidArgument(
+                f"the templates in the {where} of service {spec.annotations.name} take more than {steps:,} steps "
+                "for a task: use shorter loops and texts"
+            )
+    for option in ("env-regex", "labels-regex"):
+        text = spec.task.log_driver.options.get(option)
+        if text and all(one.task.log_driver.options.get(option) != text for one in known):
+            try:
+                Pattern(text)
+            except ValueError as error:
+                reason = f"{shortened(str(error))}; RE2's syntax is needed"
+                raise InvalidArgument(f"invalid {option} {quoted(text)} of the log: {reason}") from None
 
 
 def _stored_specs(tx: Transaction, stored: Service | None) -> list[ServiceSpec]:
@@ -55,10 +73,7 @@ def _stored_specs(tx: Transaction, stored: Service | None) -> list[ServiceSpec]:
     return [stored.spec, stored.previous_spec, *(revision.spec for revision in revisions)]
 
 
-def _templates(tx: Transaction, spec: ServiceSpec) -> Counter[str]:
-    texts = templates_of(spec.task, lambda id: tx.secrets.get(id) or tx.configs.get(id))
-    return Counter(text for text in texts if "{{" in text)
-
-
-def _is_within_limit(templates: Counter[str], spec: ServiceSpec) -> bool:
-    return takes_at_most(MAX_TEMPLATE_STEPS, templates.elements(), spec.annotations.labels)
+def _is_within_limit(steps: int, templates: tuple[str, ...], spec: ServiceSpec) -> bool:
+    if not templates:
+        return True
+    return is_admissible(steps, templates) and takes_at_most(steps, templates, example_task(Service(), 1, spec=spec))

@@ -1,9 +1,11 @@
 """Secrets and configs of this node's tasks: kept in memory only, and passed to containers as files."""
 
+import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, TypeVar
 
-from flota.specs.services.secret_variables import SECRETS_DIRECTORY, find_file, find_secret
+from flota.specs.services.secret_variables import SECRETS_DIRECTORY, find_file, find_secret, secrets_in
+from flota.specs.services.task_templates import field_templates
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Config, Secret, Task
 from flota.v1.types_pb2 import FileTarget
@@ -13,6 +15,7 @@ _MODE = 0o444
 TEMPLATED = "golang"
 
 Render = Callable[[str, str], str]
+T = TypeVar("T")
 
 
 class SecretFiles:
@@ -21,13 +24,15 @@ class SecretFiles:
     def __init__(self) -> None:
         self._secrets: dict[str, Secret] = {}
         self._configs: dict[str, Config] = {}
+        self._expanding = asyncio.Lock()
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
         """Apply changes of secrets and configs (other kinds are skipped). `complete` replaces all known ones."""
-        if complete:
-            self._secrets.clear()
-            self._configs.clear()
-        known: dict[str, dict[str, Any]] = {"secret": self._secrets, "config": self._configs}
+        # A thread may be reading the current ones, so they are replaced only by complete ones.
+        known: dict[str, dict[str, Any]] = {
+            "secret": {} if complete else self._secrets,
+            "config": {} if complete else self._configs,
+        }
         for change in changes:
             kind = change.WhichOneof("item")
             if kind in known:
@@ -36,6 +41,18 @@ class SecretFiles:
                     known[kind].pop(item.id, None)
                 else:
                     known[kind][item.id] = item
+        self._secrets, self._configs = known["secret"], known["config"]
+
+    async def expanding(self, task: Task, work: Callable[[], T]) -> T:
+        """Run `work`, which fills in the task's secrets and configs. Templates run in a thread, one task at a time."""
+        container = task.spec.container
+        files: list[Secret | Config | None] = [self._secrets.get(one.secret_id) for one in container.secrets]
+        files += [self._configs.get(one.config_id) for one in container.configs]
+        values = field_templates(task.spec)
+        if not any(file and file.spec.template_driver for file in files) and not any(map(secrets_in, values)):
+            return work()
+        async with self._expanding:
+            return await asyncio.to_thread(work)
 
     def secret(self, task: Task, target: str, render: Render | None = None) -> bytes:
         """Return the task's secret named `target`. With `render`, a templated secret is expanded.

@@ -16,13 +16,21 @@ from flota.model.error_texts import quoted, shortened
 from flota.model.ids import container_id
 from flota.model.networks.network_options import HOST
 from flota.specs.services.secret_variables import secrets_in
+from flota.specs.services.task_templates import (
+    FIELD_STEPS,
+    FILE_STEPS,
+    NAME_STEPS,
+    budget_for,
+    field_templates,
+    name_templates,
+    template_data,
+    template_functions,
+)
 from flota.specs.services.task_templates import NodeFacts as NodeFacts
-from flota.specs.services.task_templates import template_data, template_functions
-from flota.templates import Template, TemplateError, UnknownFunction, to_text
+from flota.templates import Budget, OverBudget, Template, TemplateError, UnknownFunction, to_text
 from flota.v1.objects_pb2 import Task
-from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.container import BadContainer, PlacedFile
 from flota.worker.tasks.secret_files import SecretFiles
 
 _MARK = "{{"
@@ -41,16 +49,19 @@ def expanded(task: Task, node: NodeFacts) -> Task:
         on_host = container.uts == "host" or any(attachment.network_id == HOST for attachment in task.networks)
         container.hostname = node.hostname if on_host else container_id(task.id)[:12]
     # In a standalone container {{…}} is literal text, often another program's template.
-    if not task.service_id or not _has_templates(container):
+    names, fields = name_templates(task.spec), field_templates(task.spec)
+    if not task.service_id or not (names or fields):
         return result
-    render = partial(_render, template_data(task, node), template_functions(task))
-    container.hostname = render("hostname", container.hostname)
+    within = partial(_render, template_data(task, node), template_functions(task))
+    render_name = partial(within, budget_for(NAME_STEPS, names))
+    render = partial(within, budget_for(FIELD_STEPS, fields))
+    container.hostname = render_name("hostname", container.hostname)
     for index, entry in enumerate(container.env):
         name, equals, value = entry.partition("=")
         if not secrets_in(value):
             container.env[index] = name + equals + render(f"environment variable {name}", value)
     for mount in container.mounts:
-        _expand_mount(mount, render)
+        _expand_mount(mount, render_name, render)
     return result
 
 
@@ -75,11 +86,13 @@ def with_secrets(assigned: Task, task: Task, node: NodeFacts, payloads: SecretFi
     if not templates or not task.service_id:
         return task
 
+    budget = Budget(FILE_STEPS)
+
     def inner_secret(target: str) -> str:
         return _text(target, payloads.secret(task, target))
 
     def render_secret(what: str, text: str) -> str:
-        return _render_confidential(what, text, task, node, payloads, inner_secret)
+        return _render_confidential(what, text, task, node, payloads, inner_secret, budget)
 
     def secret(target: str) -> str:
         return _text(target, payloads.secret(task, target, render_secret))
@@ -88,7 +101,7 @@ def with_secrets(assigned: Task, task: Task, node: NodeFacts, payloads: SecretFi
     result.CopyFrom(task)
     for index, name, template in templates:
         what = f"environment variable {name}"
-        variable = f"{name}={_render_confidential(what, template, task, node, payloads, secret)}"
+        variable = f"{name}={_render_confidential(what, template, task, node, payloads, secret, budget)}"
         if "\0" in variable:
             raise BadContainer(f"invalid {what}: its secret contains a NUL character; read the file instead")
         if len(variable.encode()) >= _TOO_LARGE_VARIABLE:
@@ -106,17 +119,31 @@ def _text(target: str, content: bytes) -> str:
         raise BadContainer(f"secret {target!r} is used in a variable and is not UTF-8 text") from None
 
 
-def render_payload(what: str, text: str, task: Task, node: NodeFacts, payloads: SecretFiles) -> str:
+def files_of(task: Task, node: NodeFacts, payloads: SecretFiles) -> tuple[PlacedFile, ...]:
+    """The secrets and configs of an expanded task. Raises BadContainer, ContainerError."""
+    budget = Budget(FILE_STEPS)
+    return payloads.files(task, lambda what, text: render_payload(what, text, task, node, payloads, budget))
+
+
+def render_payload(
+    what: str, text: str, task: Task, node: NodeFacts, payloads: SecretFiles, budget: Budget | None = None
+) -> str:
     """Render a templated secret or config for the expanded `task`. `what` names it in errors. Raises BadContainer."""
 
     def secret(target: str) -> str:
         return payloads.secret(task, target).decode(errors="replace")
 
-    return _render_confidential(what, text, task, node, payloads, secret)
+    return _render_confidential(what, text, task, node, payloads, secret, budget)
 
 
 def _render_confidential(
-    what: str, text: str, task: Task, node: NodeFacts, payloads: SecretFiles, secret: Callable[[str], str]
+    what: str,
+    text: str,
+    task: Task,
+    node: NodeFacts,
+    payloads: SecretFiles,
+    secret: Callable[[str], str],
+    budget: Budget | None,
 ) -> str:
     """Render a template that may read secrets.
 
@@ -138,32 +165,32 @@ def _render_confidential(
         "urlencode": lambda value: quote(to_text(value), safe=""),
     }
     try:
-        return Template(text, literal=True).render(template_data(task, node), functions)
+        return Template(text, literal=True).render(template_data(task, node), functions, budget)
     except TemplateError as error:
-        is_safe = not values or isinstance(error, UnknownFunction)
+        is_safe = not values or isinstance(error, UnknownFunction | OverBudget)
         raise BadContainer(f"invalid template in {what}: {shortened(str(error)) if is_safe else _HIDDEN}") from None
 
 
-def _has_templates(container: ContainerSpec) -> bool:
-    texts = [container.hostname, *container.env]
-    for mount in container.mounts:
-        texts += [mount.source, mount.target, *mount.volume_labels.values(), *mount.volume_driver.options.values()]
-    return any(_MARK in text for text in texts)
-
-
-def _expand_mount(mount: Mount, render: Callable[[str, str], str]) -> None:
+def _expand_mount(mount: Mount, render_name: Callable[[str, str], str], render: Callable[[str, str], str]) -> None:
     where = f"mount {mount.target}"
-    mount.source = render(f"source of {where}", mount.source)
+    mount.source = render_name(f"source of {where}", mount.source)
     mount.target = render(f"target of {where}", mount.target)
-    for texts in (mount.volume_labels, mount.volume_driver.options if mount.HasField("volume_driver") else {}):
-        for key in list(texts):
-            texts[key] = render(f"{key} of {where}", texts[key])
+    for key, text in list(mount.volume_labels.items()):
+        mount.volume_labels[key] = render(f"{key} of {where}", text)
+    for key, text in list(mount.volume_driver.options.items()):
+        mount.volume_driver.options[key] = (render_name if key == "device" else render)(f"{key} of {where}", text)
 
 
-def _render(data: Mapping[str, object], functions: Mapping[str, Callable[..., object]], what: str, text: str) -> str:
+def _render(
+    data: Mapping[str, object],
+    functions: Mapping[str, Callable[..., object]],
+    budget: Budget | None,
+    what: str,
+    text: str,
+) -> str:
     if _MARK not in text:
         return text
     try:
-        return Template(text, literal=True).render(data, functions)
+        return Template(text, literal=True).render(data, functions, budget)
     except TemplateError as error:
         raise BadContainer(f"invalid template {quoted(text)} in {shortened(what)}: {shortened(str(error))}") from None

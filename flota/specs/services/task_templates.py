@@ -1,19 +1,25 @@
 """The data for templates in a task's spec, as in SwarmKit's template package. Shared by workers and managers."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
 from flota.model.task_states import is_maintenance, kind_of_slot, task_name, template_slot
-from flota.templates import Row, Strings, Template, TemplateError
-from flota.templates.work import TooMuchWork, Work
+from flota.templates import Budget, OverBudget, Row, Strings, Template, TemplateError
 from flota.v1.objects_pb2 import Config, Node, Secret, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Platform
 
 # Returns the secret or config with the given id.
 FindFile = Callable[[str], Secret | Config | None]
+
+# The steps that a task's templates may take together. The leader expands names for every task, on its event loop.
+NAME_STEPS = 1000
+# A worker expands the other fields on its event loop, and whatever reads or is a secret or config in a thread.
+FIELD_STEPS = 20_000
+FILE_STEPS = 10_000_000
 
 
 @dataclass
@@ -30,29 +36,65 @@ class NodeFacts:
 def templates_of(spec: TaskSpec, find_file: FindFile) -> Iterator[str]:
     """Yield every text of a task in which templates are expanded."""
     container = spec.container
-    yield from (container.hostname, *container.env, *spec.log_driver.options.values())
-    for step in container.pre_start:
-        yield from step.env
-    for mount in container.mounts:
-        yield from (mount.source, mount.target, *mount.volume_labels.values(), *mount.volume_driver.options.values())
+    yield from (*name_templates(spec), *field_templates(spec))
     ids = (*(secret.secret_id for secret in container.secrets), *(config.config_id for config in container.configs))
     for file in map(find_file, ids):
         if file is not None and file.spec.template_driver:
             yield file.spec.data.decode(errors="replace")
 
 
-def takes_at_most(steps: int, templates: Iterable[str], labels: Mapping[str, str]) -> bool:
-    """Whether the templates together stay within `steps` in every task of a service with these labels."""
-    work = Work(steps, labels)
-    for text in templates:
-        try:
-            work.add(Template(text, literal=True).nodes)
-        except TemplateError:
-            # An invalid template in a secret or config fails on the worker, before any step.
-            continue
-        except TooMuchWork:
-            return False
+def name_templates(spec: TaskSpec) -> tuple[str, ...]:
+    """The templates that managers expand too: the hostname, and what says where a mount's data is."""
+    texts = [spec.container.hostname]
+    for mount in spec.container.mounts:
+        texts += [mount.source, mount.volume_driver.options.get("device", "")]
+    return tuple(text for text in texts if "{{" in text)
+
+
+def field_templates(spec: TaskSpec) -> tuple[str, ...]:
+    """The spec's other templates."""
+    container = spec.container
+    entries = [*container.env, *(entry for step in container.pre_start for entry in step.env)]
+    texts = [entry.partition("=")[2] for entry in entries]
+    texts += spec.log_driver.options.values()
+    for mount in container.mounts:
+        options = (value for key, value in mount.volume_driver.options.items() if key != "device")
+        texts += [mount.target, *mount.volume_labels.values(), *options]
+    return tuple(text for text in texts if "{{" in text)
+
+
+def takes_at_most(steps: int, templates: tuple[str, ...], task: Task) -> bool:
+    """Whether the templates together stay within `steps` for the task, before it has a node."""
+    data, budget = template_data(task, NodeFacts("", "", Platform())), Budget(steps)
+    try:
+        for text in templates:
+            # An invalid template is reported elsewhere.
+            with suppress(TemplateError):
+                Template(text, literal=True).render(data, None, budget)
+            budget.spend(0)
+    except OverBudget:
+        return False
     return True
+
+
+@lru_cache(maxsize=256)
+def is_admissible(steps: int, templates: tuple[str, ...]) -> bool:
+    """Whether the templates stay within `steps` for a task without any data. A new spec is refused otherwise."""
+    return takes_at_most(steps, templates, Task())
+
+
+def budget_for(steps: int, templates: tuple[str, ...]) -> Budget | None:
+    """Return the budget for one expansion of the templates.
+
+    Templates that are not admissible were stored before there were budgets, and get none. That depends on their text
+    alone, so managers and workers agree on it.
+    """
+    return Budget(steps) if is_admissible(steps, templates) else None
+
+
+@lru_cache(maxsize=64)
+def _parsed(text: str) -> Template:
+    return Template(text, literal=True)
 
 
 def template_data(task: Task, node: NodeFacts, slot: str = "") -> Row:
@@ -121,7 +163,9 @@ def expand(text: str, task: Task, node: Node | None, slot: str = "") -> str:
         return text
     node = node if node is not None else Node()
     facts = NodeFacts(node.id, node.description.hostname, node.description.platform, node.spec.annotations.labels)
-    return _rendered(text, _Inputs(template_data(task, facts, slot), template_functions(task)))
+    names = name_templates(task.spec)
+    inputs = _Inputs(template_data(task, facts, slot), template_functions(task))
+    return _rendered(names if text in names else (text,), inputs).get(text, "")
 
 
 @dataclass(frozen=True)
@@ -136,9 +180,14 @@ class _Inputs:
 
 
 # The leader's loops ask for the same expansion dozens of times.
-@lru_cache(maxsize=64)
-def _rendered(text: str, inputs: _Inputs) -> str:
-    try:
-        return Template(text, literal=True).render(inputs.data, inputs.functions)
-    except TemplateError:
-        return ""
+@lru_cache(maxsize=1024)
+def _rendered(templates: tuple[str, ...], inputs: _Inputs) -> Mapping[str, str]:
+    budget, results = budget_for(NAME_STEPS, templates), {}
+    for text in templates:
+        try:
+            results[text] = _parsed(text).render(inputs.data, inputs.functions, budget)
+        except OverBudget:
+            break
+        except TemplateError:
+            continue
+    return results

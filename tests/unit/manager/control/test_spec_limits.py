@@ -8,10 +8,11 @@ from flota.manager.operations.spec_limits import MAX_SPEC_BYTES
 from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import RemoveServiceRequest, UpdateServiceRequest
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Mount
 from tests.unit.manager.control.specs import create_service, image, refused, replicas, service_spec, update_service
 
 TOO_LARGE = "the service's spec is too large: …"
-TOO_SLOW = "the templates of service web can take more than 100,000 steps for a task: use shorter loops and texts"
+TOO_SLOW = "the templates in the …"
 
 
 def variables(*values):
@@ -20,6 +21,19 @@ def variables(*values):
         env.extend([f"V{len(env) + index}={value}" for index, value in enumerate(values)])
 
     return add
+
+
+def sources(*texts):
+    def add(spec):
+        mounts = spec.task.container.mounts
+        for text in texts:
+            mounts.add(type=Mount.TYPE_VOLUME, source=f"data{len(mounts)}{text}", target=f"/{len(mounts)}")
+
+    return add
+
+
+def log_pattern(text):
+    return lambda spec: spec.task.log_driver.options.update({"env-regex": text})
 
 
 def of_size(size):
@@ -35,6 +49,7 @@ async def stored_earlier(cluster, monkeypatch, change):
     with monkeypatch.context() as patch:
         patch.setattr(spec_limits, "MAX_SPEC_BYTES", 1 << 30)
         patch.setattr(spec_limits, "_is_within_limit", lambda *_: True)
+        patch.setattr(spec_limits, "Pattern", str)
         return await create_service(cluster, "web", change)
 
 
@@ -52,12 +67,14 @@ async def test_a_spec_is_refused_if_it_is_created_or_grows_past_the_limit(cluste
     [
         (of_size(745_000), of_size(5_000), TOO_LARGE),
         (variables("{{range 999900}}{{end}}"), variables("{{range 999900}}{{end}}"), TOO_SLOW),
+        (sources("{{range 5000}}{{end}}"), sources("{{range 5000}}{{end}}"), TOO_SLOW),
+        (log_pattern("^(?!SECRET)"), log_pattern("^(?!KEY)"), "invalid env-regex …"),
     ],
-    ids=["size", "templates"],
+    ids=["size", "templates", "names", "pattern"],
 )
 async def test_a_stored_spec_past_a_limit_can_do_all_but_grow(cluster, monkeypatch, excess, more, refusal):
     service = await stored_earlier(cluster, monkeypatch, excess)
-    for change in (replicas(200), image("busybox:a-longer-tag"), stop):
+    for change in (variables("a"), replicas(200), image("busybox:a-longer-tag"), stop):
         service = await update_service(cluster, service, change)
     with refused(InvalidArgument, refusal):
         await update_service(cluster, service, more)
@@ -82,10 +99,8 @@ async def test_the_tasks_of_the_largest_stored_spec_can_be_replaced(cluster):
 @pytest.mark.parametrize(
     "templates",
     [
-        ["{{range 40000}}{{end}}"] * 3,  # The limit is for all templates together.
+        ["{{range 8000}}{{end}}"] * 3,  # The limit is for all templates together.
         ["{{range 400}}{{range 400}}{{end}}{{end}}"],
-        ['{{if eq .Task.Slot "7"}}{{range 999900}}{{end}}{{end}}'],  # Only some tasks would take the branch.
-        ["{{range and .Node.Labels.big 999900}}{{end}}"],
         ['{{range len (printf "%9999s" "")}}{{range len (printf "%99s" "")}}{{end}}{{end}}'],
         ['{{range 100}}{{$x := pad "a" 1000000 0}}{{end}}'],  # Few steps, each with much text.
         ['{{$x := "a"}}{{range 23}}{{$x = print $x $x}}{{end}}'],
@@ -94,6 +109,18 @@ async def test_the_tasks_of_the_largest_stored_spec_can_be_replaced(cluster):
 async def test_templates_that_can_take_long_are_refused(cluster, templates):
     with refused(InvalidArgument, TOO_SLOW):
         await create_service(cluster, "web", variables(*templates))
+
+
+async def test_the_templates_that_managers_expand_have_a_small_limit(cluster):
+    with refused(InvalidArgument, TOO_SLOW):
+        await create_service(cluster, "web", sources(*["{{range 400}}{{end}}"] * 3))
+    await create_service(cluster, "web", sources(*["-{{.Service.Name}}-{{.Task.Slot}}"] * 50))
+
+
+async def test_a_log_pattern_needs_the_syntax_of_re2(cluster):
+    with refused(InvalidArgument, "invalid env-regex …"):
+        await create_service(cluster, "web", log_pattern("^(?!SECRET)"))
+    await create_service(cluster, "web", log_pattern("^([A-Z]+_?)+_ID$"))
 
 
 async def test_many_ordinary_templates_are_accepted(cluster):
