@@ -11,10 +11,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from flota.model.image_references import ImageReference
+from flota.specs.limits import MAX_SPEC_BYTES, spec_too_large
 from flota.specs.services.secret_variables import secrets_in
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Items, Map, SourceLocation, WrittenInt, key_path, text_of
 from flota.stacks.errors import one_line
+from flota.stacks.model import Stack
+from flota.stacks.translation.names import scoped
 
 Rule = Callable[[Map], Iterator[tuple[SourceLocation, str]]]
 
@@ -49,6 +52,14 @@ def find_all(project: Project, documents: list[Map]) -> list[Finding]:
     found = [_finding(name, location, text) for name, rule in RULES.items() for location, text in rule(project.tree)]
     found += [_finding("decimal-mode", location, text) for tree in documents for location, text in _modes(tree)]
     return sorted(set(found))
+
+
+def oversized(project: Project, stack: Stack) -> Iterator[Finding]:
+    """The services that managers refuse to create. A deploy leaves that to them, because a stored one may be larger."""
+    sizes = {spec.annotations.name: spec.ByteSize() for spec in stack.services}
+    for name, _, location in _services(project.tree):
+        if (size := sizes.get(scoped(stack.name, name), 0)) > MAX_SPEC_BYTES:
+            yield _finding("error", location, spec_too_large(size))
 
 
 def _finding(rule: str, location: SourceLocation, text: str) -> Finding:

@@ -16,6 +16,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from ruamel.yaml.error import YAMLError
 
+from flota.specs.syntax.yaml_depth import TOO_DEEP, TOO_LARGE
 from flota.stacks import sops_formats
 from flota.stacks.sops_formats import NULL, Literal, Mapping, Value
 
@@ -32,7 +33,17 @@ def decrypted(data: bytes, path: str, identities: bytes) -> bytes:
         raise ValueError("it is encrypted with SOPS, and there is no key: --age-secret")
     try:
         return _in_format(data.decode(), path.rpartition(".")[2].lower(), identities)
-    except (KeyError, TypeError, AttributeError, RecursionError, UnicodeError, YAMLError, json.JSONDecodeError):
+    except (
+        KeyError,
+        TypeError,
+        AttributeError,
+        RecursionError,
+        UnicodeError,
+        YAMLError,
+        json.JSONDecodeError,
+    ) as error:
+        if (problem := getattr(error, "problem", None)) in (TOO_DEEP, TOO_LARGE):
+            raise ValueError(problem) from None
         raise ValueError(
             "it is not a valid SOPS file of the format that its extension implies (YAML, JSON, dotenv, binary)"
         ) from None

@@ -32,6 +32,8 @@ TEXT = Limit(32 << 20, "characters after aliases, extends, env files and variabl
 LINES = Limit(200_000, "lines in env files, counting a file for each service that names it")
 SIGNS = Limit(500_000, "dollar signs and braces in values with variables")
 COMMANDS = Limit(1 << 20, "characters in commands that are split into words")
+PORTS = Limit(100_000, "ports, counting each port of a range")
+TEMPLATES = Limit(1 << 20, "characters in values with templates, counting each service that has them")
 CONTENT = Limit(128 << 20, "bytes in secrets and configs")
 
 # What is left of each limit that has been used.
@@ -75,3 +77,22 @@ def spend(limit: Limit, amount: int, place: Place) -> None:
         raise OverLimit(f"the project has more than {limit.most:,} {limit.what}", place.file, place.line)
     if (budget := _budget.get()) is not None:
         budget[limit] = left
+
+
+def count_copy(value: object, place: Place) -> None:
+    """Count a copy of `value` against the project's limits. Raises OverLimit."""
+    if isinstance(value, dict | list):
+        spend(VALUES, len(value), place)
+        for each in (*value, *value.values()) if isinstance(value, dict) else value:
+            count_copy(each, place)
+    elif isinstance(value, str):
+        spend(TEXT, len(value), place)
+
+
+def count_templates(value: object, place: Place) -> None:
+    """Count the texts with templates in `value`, each of which is parsed to check it. Raises OverLimit."""
+    if isinstance(value, dict | list):
+        for each in value.values() if isinstance(value, dict) else value:
+            count_templates(each, place)
+    elif isinstance(value, str) and "{{" in value:
+        spend(TEMPLATES, len(value), place)

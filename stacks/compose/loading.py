@@ -23,7 +23,7 @@ from flota.stacks.compose.dotenv import layered, read_variables
 from flota.stacks.compose.files import is_to_be_read, may_read_files, read_text
 from flota.stacks.compose.finalization import Additions, finish, name_built_images
 from flota.stacks.compose.interpolation import CutValue, Variables, interpolate, unset_warning
-from flota.stacks.compose.limits import CHARACTERS, DOCUMENTS, TEXT, VALUES, limited, spend
+from flota.stacks.compose.limits import CHARACTERS, DOCUMENTS, count_copy, limited, spend
 from flota.stacks.compose.merging import merge
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.swarm_values import DotenvUse
@@ -207,6 +207,9 @@ class _Loader:
         self._prepare = prepare
         # Files that services extend, by path, name in errors, and identity of their variables.
         self._origins: dict[tuple[str, str, int], _Origin] = {}
+        # The variables of included files, by their env files or folder, and by the identity of the outer variables.
+        # Those are kept too, so that no other object gets their identity.
+        self._environments: dict[tuple[tuple[str, ...] | str, int], tuple[Mapping[str, str], object]] = {}
         self._including: list[str] = []
         # Undefined variables, and their first use.
         self.unset: dict[str, Place] = {}
@@ -277,7 +280,10 @@ class _Loader:
                 Source(_shown_path(shown, path), read_text(absolute(path, folder), location, _shown_path(shown, path)))
                 for path in paths
             )
-            return self.model(sources, own, with_env_files(environment, own, env_files, location, self.unset))
+            key = tuple(env_files) or own, id(environment)
+            if key not in self._environments:
+                self._environments[key] = with_env_files(environment, own, env_files, location, self.unset), environment
+            return self.model(sources, own, self._environments[key][0])
         finally:
             self._including.pop()
 
@@ -333,7 +339,7 @@ class _Loader:
         origin.depths[name] = other.depths.get(wanted, 0) + 1
         if origin.depths[name] > _MAX_EXTENDS:
             at.fail(_LONG_CHAIN)
-        _count_copy(base, at.place)
+        count_copy(base, at.place)
         service.drop("extends")
         origin.services[name] = merge(copy(base), service, ("services", name))
         return origin.services[name]
@@ -364,16 +370,6 @@ class _Origin:
     environment: Mapping[str, str]
     # The length of each extended service's chain.
     depths: dict[str, int] = field(default_factory=dict)
-
-
-def _count_copy(value: object, place: Place) -> None:
-    """Count a copy of `value` against the project's limits. Raises OverLimit."""
-    if isinstance(value, dict | list):
-        spend(VALUES, len(value), place)
-        for each in (*value, *value.values()) if isinstance(value, dict) else value:
-            _count_copy(each, place)
-    elif isinstance(value, str):
-        spend(TEXT, len(value), place)
 
 
 def _listed(value: object) -> list[str]:

@@ -14,6 +14,7 @@ from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
 from flota.specs.volumes.writers import bound_device, holds_dependencies
 from flota.stacks.compose.canonical.mounts import mount_of
+from flota.stacks.compose.limits import count_templates
 from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.translation.names import NAMESPACE, labels, object_name
@@ -34,6 +35,7 @@ class Containers:
 
     def container(self, name: str, service: Map, location: SourceLocation) -> ContainerSpec:
         """The container of a service. Raises ComposeError."""
+        count_templates([service.get(key) for key in ("environment", "hostname", "volumes", *HOOKS)], location.place)
         container = ContainerSpec(
             image=service["image"],
             labels=labels(self._stack, service.get("labels")),

@@ -72,7 +72,7 @@ def _found(
     from flota.stacks.compose.swarm_values import compares_with_swarm
     from flota.stacks.compose.validation import problems
     from flota.stacks.errors import ComposeError
-    from flota.stacks.lint import Finding, find_all
+    from flota.stacks.lint import Finding, find_all, oversized
     from flota.stacks.translation.stack import translate
 
     errors: list[ComposeError] = []
@@ -102,7 +102,7 @@ def _found(
     if errors:
         return sorted(Finding(each.file, each.line, each.key, "error", each.message) for each in errors)
     warnings = [_of_warning(text, paths[0]) for text in stack.warnings if not compares_with_swarm(text)]
-    return [*warnings, *find_all(project, documents)]
+    return [*warnings, *oversized(project, stack), *find_all(project, documents)]
 
 
 def _of_warning(text: str, file: str) -> Finding:

@@ -19,6 +19,7 @@ from flota.specs.syntax.ports import (
     proxy_protocol_of,
     published_ports,
 )
+from flota.stacks.compose.limits import PORTS, count_copy, spend
 from flota.stacks.compose.tree import Items, Map, SourceLocation, copy, text_of
 from flota.stacks.compose.value_warnings import note
 from flota.v1.types_pb2 import PortConfig
@@ -52,7 +53,9 @@ def _short_ports(text: str, location: SourceLocation) -> list[Map]:
     front = text.partition("/")[0].rpartition(":")[0]
     address = front.rpartition(":")[0].strip("[]")
     entries = []
-    for config in parse_port(text):
+    configs = parse_port(text)
+    spend(PORTS, len(configs), location.place)
+    for config in configs:
         entry = Map(location.place)
         if address:
             entry.put("host_ip", _address(address, text))
@@ -97,7 +100,11 @@ def _long_ports(entry: Map) -> list[Map]:
         entry["host_ip"] = _address(entry["host_ip"].strip("[]"), shown)
     published = _text(entry.get("published") or "")
     made = []
-    for config in published_ports(common, _text(entry["target"]), published, shown):
+    configs = published_ports(common, _text(entry["target"]), published, shown)
+    spend(PORTS, len(configs), entry.place)
+    for config in configs:
+        for value in entry.values():
+            count_copy(value, entry.place)
         one = copy(entry)
         one.drop("published")
         _put_port(one, config)

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from flota.stacks import sops
 from flota.stacks.compose import limits
 from flota.stacks.compose.loading import Project, Source, load, read_source
 from flota.stacks.compose.tree import Place
 from flota.stacks.editing import Deployed, read_edited
 from flota.stacks.errors import ComposeError
+from flota.stacks.lint import oversized
 from flota.stacks.translation.stack import translate
 from flota.v1.stack_pb2 import StackSource
 
@@ -74,6 +76,13 @@ CASES: dict[str, tuple[Callable[[int], Files], int, int, str]] = {
     ),
     "a command": (lambda n: uses(1, f"{{image: a, command: {'a' * n}}}"), 1000, 131_073, "more than 131,072"),
     "all commands": (lambda n: uses(n, "{image: a, command: *long}"), 1, 11, "1,048,576 characters in commands"),
+    "ports": (lambda n: uses(n, "{image: a, ports: ['49152-65535:49152-65535']}"), 1, 7, "100,000 ports"),
+    "what a range of ports repeats": (
+        lambda n: uses(1, f"{{image: a, ports: [{{target: 80, published: 1-1000, x-a: {[1] * n}}}]}}"),
+        3,
+        300,
+        "200,000 values",
+    ),
     "lines": (lambda n: {"c.yml": APP, ".env": "A=1\n" * n}, 1000, 200_001, "200,000 lines in env files"),
     "signs": (lambda n: {"c.yml": APP, ".env": "A=" + "$$" * n}, 1000, 250_001, "500,000 dollar signs"),
 }
@@ -128,3 +137,38 @@ def test_a_stack_whose_stored_source_exceeds_the_limits_can_be_edited() -> None:
 def test_a_block_of_text_keeps_its_last_line_break_before_the_next_document() -> None:
     text = f"configs:\n  c:\n    content: |\n      a\n---\n{APP}"
     assert load([Source("c.yml", text)], "/none", {}).tree["configs"]["c"]["content"] == "a\n"
+
+
+def test_a_template_counts_for_each_service(tmp_path: Path) -> None:
+    def project(count: int, start: str) -> Project:
+        return loaded(tmp_path, uses(count, f"{{image: a, environment: {{A: '{start}$LONG'}}}}"))
+
+    assert translate(project(10, "{{.Task.Slot}}"), "s").services
+    assert translate(project(11, ""), "s").services
+    with pytest.raises(ComposeError, match="1,048,576 characters in values with templates"):
+        translate(project(11, "{{.Task.Slot}}"), "s")
+
+
+def test_an_env_file_counts_once_for_the_includes_that_share_it(tmp_path: Path) -> None:
+    files = {f"{number}.yml": f"services: {{s{number}: {{image: $IMAGE}}}}" for number in range(150)}
+    files["c.yml"] = f"include: {[*files, {'path': 'own.yml', 'env_file': 'own.env'}]}"
+    files |= {"own.yml": "services: {own: {image: $OWN}}", "own.env": "OWN=b", ".env": "IMAGE=a\n" * 1400}
+    made = loaded(tmp_path, files).tree["services"]
+    assert (made["s149"]["image"], made["own"]["image"]) == ("a", "b")
+
+
+@pytest.mark.parametrize(("names", "is_flagged"), [("AB", False), ("ABC", True)])
+def test_lint_flags_a_spec_that_managers_refuse(names: str, is_flagged: bool, tmp_path: Path) -> None:
+    project = loaded(tmp_path, uses(1, f"{{image: a, environment: {[f'{name}=$LONG' for name in names]}}}"))
+    found = [str(finding) for finding in oversized(project, translate(project, "s"))]
+    assert any("services.s0: the service's spec is too large" in line for line in found) == is_flagged
+
+
+@pytest.mark.parametrize(
+    ("text", "refusal"),
+    [("a: [" + "1," * 60_000 + "]", "at most 60,000 keys"), ("a: " + "[" * 70, "60 levels"), ("a: ]", "not a valid")],
+    ids=["large", "deep", "invalid"],
+)
+def test_a_sops_file_past_a_limit_is_told_the_limit(text: str, refusal: str) -> None:
+    with pytest.raises(ValueError, match=refusal):
+        sops.decrypted(f"mac: ENC[AES256_GCM,\n{text}".encode(), "s.yaml", b"key")
