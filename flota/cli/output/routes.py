@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from urllib.parse import urlsplit
@@ -15,8 +16,7 @@ from flota.client.errors import status_of
 from flota.client.site_certificates import certificate_for, certificates_for
 from flota.model.routes.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
 from flota.model.routes.route_order import GUARDS, LIMITS, normal_path
-from flota.model.routes.route_patterns import replace_all, translate
-from flota.specs.routing.matching import Request, overridden_protocol, route_for, tls_for
+from flota.specs.routing.matching import Request, expression_of, overridden_protocol, replace_all, route_for, tls_for
 from flota.specs.syntax.routes import PROTOCOLS
 from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest, ListRoutesResponse
 from flota.v1.objects_pb2 import Node
@@ -111,6 +111,15 @@ def request_of(url: str, method: str, headers: Iterable[str], client: str) -> Re
     return Request(parts.scheme == "https", host, path, parts.query, method.upper(), header_values, client)
 
 
+@contextmanager
+def _matching() -> Iterator[None]:
+    """Report a pattern that HAProxy accepts and RE2 does not, such as nested counts above 1,000."""
+    try:
+        yield
+    except ValueError as error:
+        raise CommandFailed(f"a route's regular expression cannot be evaluated here: {error}") from None
+
+
 async def explanation(session: Session, request: Request) -> list[tuple[str, str]]:
     """Return the (label, text) lines of `route explain`. Raises CommandFailed if no route matches, and AioRpcError."""
     from flota.cli.output.route_health import health
@@ -118,14 +127,16 @@ async def explanation(session: Session, request: Request) -> list[tuple[str, str
     found = await listing(session)
     owned = [(service, route) for service in found.answer.services for route in service.routes]
     routes = [route for _, route in owned]
-    route = route_for(request, routes)
+    with _matching():
+        route = route_for(request, routes)
     protocol = overridden_protocol(request.host, routes) if request.secure else ""
     overridden = f"the {protocol} route of {request.host}, because an HTTP route of that host takes its TLS"
     if route is None:
         unused = f"; unused is {overridden}" if protocol else ""
         raise CommandFailed(f"no route matches {request.host}{request.path}: the answer is 404{unused}")
     service = next(service for service, one in owned if one is route)
-    lines = list(_way(request, found, service, route, routes))
+    with _matching():
+        lines = list(_way(request, found, service, route, routes))
     if protocol:
         lines.append(("Unused", overridden))
     reaches_tasks = all(label != "Answer" for label, _ in lines)
@@ -194,7 +205,8 @@ def _walk(request: Request, route: HttpRoute) -> Iterator[tuple[str, str]]:
         if step.HasField("rewrite"):
             path = replace_all(step.rewrite.pattern, step.rewrite.replacement, path)
             path = "/" + (path.removeprefix("/") if step.rewrite.former_header else path.lstrip("/"))
-        if found := next(filter(None, (re.match(translate(one).text, path) for one in step.strip.values)), None):
+        matches = (expression_of(one).search(path) for one in step.strip.values)
+        if found := next((match for match in matches if match and not match.start()), None):
             path = re.sub("//+", "/", "/" + path[found.end() :])
     if route.protocol not in BY_SERVER_NAME:
         yield "Request", f"{request.method} {path}{query}"

@@ -1,4 +1,4 @@
-"""Regular expressions of routes: the part of RE2's syntax that Python and HAProxy (PCRE2) read alike. Pure.
+"""Regular expressions of routes: the part of RE2's syntax that RE2, Python and HAProxy (PCRE2) read alike. Pure.
 
 Managers refuse what `translate` refuses, so nodes never give HAProxy a pattern that it cannot compile. The result has
 no blank, `#` or quote: it is one word of a map file.
@@ -76,20 +76,6 @@ def replacement_parts(pattern: Pattern, replacement: str) -> list[str | int]:
         elif name in pattern.groups:
             parts.append(pattern.groups.index(name) + 1)
     return [*parts, replacement[at:]]
-
-
-def replace_all(source: str, replacement: str, text: str) -> str:
-    """Replace all matches in `text`, as the reverse proxy does. Raises BadPattern."""
-    pattern = translate(source)
-    parts, compiled = replacement_parts(pattern, replacement), re.compile(pattern.text)
-    changed, end, at = "", 0, 0
-    while at <= len(text) and (found := compiled.search(text, at)):
-        # As in Go, an empty match right after another one does not count.
-        if found.end() > end or not at:
-            changed += text[end : found.start()]
-            changed += "".join(part if isinstance(part, str) else found[part] or "" for part in parts)
-        end, at = found.end(), found.end() + (not found[0])
-    return changed + text[end:]
 
 
 @dataclass

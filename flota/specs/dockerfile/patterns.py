@@ -7,7 +7,9 @@ exceptions, the last match decides, and a pattern for a directory applies to eve
 import posixpath
 import re
 from collections.abc import Iterable
-from itertools import accumulate, takewhile
+from itertools import groupby, takewhile
+
+from flota.specs.patterns import Pattern
 
 IGNORING = ".dockerignore"
 _SPECIAL = re.compile(r"[*?\[\]\\]")
@@ -15,6 +17,8 @@ _ONE = r"\\.|[^\\\]-]"
 _RANGE = re.compile(rf"({_ONE})(?:-({_ONE}))?", re.DOTALL)
 _TOKEN = re.compile(rf"\*\*/?|[*?]|\[(?P<not>\^?)(?P<class>(?:(?:{_ONE})(?:-(?:{_ONE}))?)+)\]|\\.|[^\[\\]", re.DOTALL)
 _WILD = {"*": "[^/]*", "?": "[^/]"}
+# Adjacent patterns are matched as one expression, because each call of RE2 is slow.
+_AT_ONCE = 100
 
 
 class Patterns:
@@ -22,19 +26,25 @@ class Patterns:
 
     def __init__(self, patterns: Iterable[str]) -> None:
         """Raises ValueError for an invalid pattern."""
-        self._rules: list[tuple[re.Pattern[str], bool]] = []
+        rules: list[tuple[str, bool]] = []
         # For each `!` pattern, the leading components that a path needs in order to match it.
-        self._exceptions: list[list[re.Pattern[str]]] = []
+        self._exceptions: list[list[Pattern]] = []
         for text in patterns:
             pattern = text.removeprefix("!").strip()
             if not pattern:
                 raise ValueError(f"invalid pattern {text!r}")
             # A pattern is relative to the context, even with a leading slash.
             pattern = posixpath.normpath(pattern).lstrip("/")
-            self._rules.append((_expression(pattern), not text.startswith("!")))
+            rules.append((_expression(pattern), not text.startswith("!")))
             if text.startswith("!"):
                 leading = takewhile(lambda part: not re.search(r"\*\*|[\[\\]", part), pattern.split("/"))
-                self._exceptions.append(list(map(_expression, leading)))
+                self._exceptions.append([_compiled(_expression(part)) for part in leading])
+        self._rules: list[tuple[Pattern, bool]] = []
+        for matches, adjacent in groupby(rules, key=lambda rule: rule[1]):
+            expressions = [expression for expression, _ in adjacent]
+            for start in range(0, len(expressions), _AT_ONCE):
+                any_of = "|".join(expressions[start : start + _AT_ONCE])
+                self._rules.append((_compiled(f"(?:{any_of})(?:/.*)?"), matches))
 
     @property
     def has_exceptions(self) -> bool:
@@ -51,15 +61,10 @@ class Patterns:
         return f"{path}/\0\0" in self and not self._has_exception_below(path)
 
     def _has_exception_below(self, path: str) -> bool:
-        return any(all(map(re.Pattern.fullmatch, each, path.split("/"))) for each in self._exceptions)
+        return any(all(map(Pattern.fullmatch, each, path.split("/"))) for each in self._exceptions)
 
     def __contains__(self, path: str) -> bool:
-        above = list(accumulate(path.split("/"), "{}/{}".format))
-        found = False
-        for expression, matches in self._rules:
-            if matches != found and any(expression.fullmatch(one) for one in above):
-                found = matches
-        return found
+        return next((matches for expression, matches in reversed(self._rules) if expression.fullmatch(path)), False)
 
 
 class Ignored(Patterns):
@@ -78,16 +83,20 @@ def has_wildcards(text: str) -> bool:
     return re.search(r"[*?\[]", re.sub(r"\\.", "", text)) is not None
 
 
-def name_pattern(pattern: str) -> re.Pattern[str]:
+def name_pattern(pattern: str) -> Pattern:
     """Compile one path component of a COPY source, where ** is the same as *. Raises ValueError."""
-    return _expression(re.sub(r"\*+", "*", pattern))
+    return _compiled(_expression(re.sub(r"\*+", "*", pattern)))
 
 
-def _expression(pattern: str) -> re.Pattern[str]:
+def _compiled(expression: str) -> Pattern:
+    return Pattern(f"(?s){expression}", is_translated=True)
+
+
+def _expression(pattern: str) -> str:
     """Raises ValueError."""
     if pattern.startswith("**") and not _SPECIAL.search(pattern, 2) and pattern[2:3] != "/":
         # ** matches part of a name only at the start of an otherwise literal pattern, such as **.log
-        return re.compile(".*" + re.escape(pattern[2:]), re.DOTALL)
+        return ".*" + re.escape(pattern[2:])
     words = []
     place = 0
     while place < len(pattern):
@@ -101,13 +110,12 @@ def _expression(pattern: str) -> re.Pattern[str]:
         elif token in _WILD:
             words.append(_WILD[token])
         elif found["class"]:
+            if any(last and last[-1] < first[-1] for first, last in _RANGE.findall(found["class"])):
+                raise ValueError(f"invalid pattern {pattern!r}")
             words.append(_characters(found["not"], found["class"]))
         else:
             words.append(re.escape(token[-1]))
-    try:
-        return re.compile("".join(words), re.DOTALL)
-    except re.error:
-        raise ValueError(f"invalid pattern {pattern!r}") from None
+    return "".join(words)
 
 
 def _characters(negated: str, ranges: str) -> str:

@@ -6,14 +6,14 @@ See flota/reverse_proxy/route_lookup.py for HAProxy's side.
 from __future__ import annotations
 
 import ipaddress
-import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import parse_qs
 
 from flota.model.routes.reverse_proxy import BY_SERVER_NAME
 from flota.model.routes.route_order import normal_path, rank, router_order, tls_of_hosts
-from flota.model.routes.route_patterns import translate
+from flota.model.routes.route_patterns import replacement_parts, translate
+from flota.specs.patterns import Pattern
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition
 
 
@@ -75,6 +75,24 @@ def has_regex(route: HttpRoute) -> bool:
     return any(RouteCondition.Kind.Name(one.kind).endswith("_REGEX") for one in route.router.conditions)
 
 
+def expression_of(source: str) -> Pattern:
+    """Compile a route's regular expression. Raises ValueError."""
+    return Pattern(translate(source).text, is_translated=True)
+
+
+def replace_all(source: str, replacement: str, text: str) -> str:
+    """Replace all matches in `text`, as the reverse proxy does. Raises ValueError."""
+    parts, compiled = replacement_parts(translate(source), replacement), expression_of(source)
+    changed, end, at = "", 0, 0
+    while at <= len(text) and (found := compiled.search(text, at)):
+        # As in Go, an empty match right after another one does not count.
+        if found.end() > end or not at:
+            changed += text[end : found.start()]
+            changed += "".join(part if isinstance(part, str) else found[part] or "" for part in parts)
+        end, at = found.end(), found.end() + (not found[0])
+    return changed + text[end:]
+
+
 def _beginning(route: HttpRoute) -> str:
     return f"{normal_path(route.path)}/"
 
@@ -102,4 +120,4 @@ def _holds(condition: RouteCondition, request: Request) -> bool:
             texts = parse_qs(request.query, keep_blank_values=True).get(condition.name, [])
     if kind in (RouteCondition.KIND_HEADER, RouteCondition.KIND_QUERY):
         return value in texts
-    return any(re.search(translate(value).text, text) for text in texts)
+    return any(map(expression_of(value).is_in, texts))

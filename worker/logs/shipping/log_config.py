@@ -6,6 +6,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
@@ -14,7 +15,8 @@ from flota.model.container_labels import container_labels
 from flota.model.task_states import task_name
 from flota.specs.errors import BadValue
 from flota.specs.ownership import STACK, queue_owner
-from flota.specs.services.task_templates import template_functions
+from flota.specs.patterns import Pattern
+from flota.specs.services.task_templates import FIELD_STEPS, budget_for, template_functions
 from flota.specs.syntax.units import parse_duration
 from flota.templates import Row, Strings, Template, TemplateError
 from flota.v1.logs_pb2 import LogCollector
@@ -142,10 +144,11 @@ def order_of(
             "ContainerLabels": Strings(labels),
         }
     )
+    budget = budget_for(FIELD_STEPS, tuple(text for text in options.values() if "{{" in text))
 
     def expanded(text: str) -> str:
         try:
-            return Template(text, literal=True).render(facts, template_functions(task))
+            return Template(text, literal=True).render(facts, template_functions(task), budget)
         except TemplateError as error:
             raise ValueError(f"invalid template {text!r} of the log: {error}") from None
 
@@ -173,7 +176,9 @@ def _chosen(options: Mapping[str, str], option: str, values: Mapping[str, str]) 
     """Return the entries of `values` that `option` lists by name, or that its "-regex" option matches."""
     named = [name for name in options.get(option, "").split(",") if name in values]
     if pattern := options.get(f"{option}-regex"):
-        named += [name for name in values if re.search(pattern, name)]
+        # A stored pattern may have syntax that RE2 lacks, such as (?!…). It selects nothing, and the task starts.
+        with suppress(ValueError):
+            named += filter(Pattern(pattern).is_in, values)
     return {name: values[name] for name in named}
 
 

@@ -194,6 +194,14 @@ async def test_syslog_to_a_local_socket_uses_the_configured_format(
     assert collectors.syslog_message(message.rstrip(b"\n")) == (3 * 8 + 6, moment, host, "web", "well")
 
 
+@pytest.mark.parametrize(
+    ("pattern", "extra"),
+    [("^COL", {"COLOUR": "red"}), ("^(?!SECRET)", {}), ("^(((.*)*)*){9}!", {})],
+)
+def test_a_pattern_of_variables_is_matched_by_re2(pattern: str, extra: dict[str, str]) -> None:
+    assert order("syslog", **{"env-regex": pattern}).extra == extra
+
+
 async def test_gelf_messages_have_the_fields_of_dockers_driver(node: Node) -> None:
     collector = collectors.GelfDatagrams()
     await asyncio.to_thread(collector.open)
