@@ -7,6 +7,7 @@ import pytest
 
 from flota.model.networks.listening_ports import LONG_TIMEOUT, SHORT_TIMEOUT, UDP
 from flota.v1.objects_pb2 import Task
+from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import HealthConfig, Mount, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase
 from flota.worker.tasks.readiness.awaited_ports import awaited_ports
@@ -115,7 +116,7 @@ async def test_a_restarted_worker_keeps_waiting_without_repeating_post_start() -
     new.spec.container.post_start.add(command=["true"])
     node.take(new.id)
     status = TaskStatus(state=TaskState.TASK_STATE_STARTING, message="waiting until it listens on port 80")
-    one = Life(node, new, status=status, found=found(Phase.RUNNING))
+    one = Life(node, new, status, PreparedTask(post_start_done=True), found(Phase.RUNNING))
     asyncio.get_running_loop().call_later(4, node.listening.add, 80)
     assert (await one.until("RUNNING"))[0] >= 4
     assert node.notes == []
