@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from flota.overlay import OverlayError, Sandbox
@@ -22,7 +23,7 @@ from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.readiness.health import checks_early, merged
 from flota.worker.tasks.readiness.listening import has_service_name_as_hostname
-from flota.worker.tasks.template import expanded, render_payload, with_secrets
+from flota.worker.tasks.template import expanded, files_of, with_secrets
 from flota.worker.volumes.hidden_mounts import hidden_volumes, unmounted_volumes
 
 
@@ -82,8 +83,7 @@ async def prepare_with_steps(
         prepared.image_entrypoint.extend(image.config.entrypoint)
     prepared.mounted_image_ids.extend(one.id for one in (*mounted.values(), *of_steps.values()))
     parts.images.hold(task.id, image.id, *prepared.mounted_image_ids)
-    confidential = with_secrets(task, wanted, parts.node, parts.payloads)
-    files = _files(confidential, parts)
+    confidential, files = await _with_files(task, wanted, parts)
     log = log_of(task.log_driver)
     order = _order(wanted, image.id, image.config, parts.node.hostname)
     if task.one_off.target_id:
@@ -113,7 +113,10 @@ async def prepare_with_steps(
         parts.options,
         volume_data or {},
     )
-    described = [_step(task, step, of_steps.get(step.image, image), main, parts) for step in steps]
+    described = [
+        await parts.payloads.expanding(task, partial(_step, task, step, of_steps.get(step.image, image), main, parts))
+        for step in steps
+    ]
     if task.HasField("one_off") and parts.free_spare_space is not None:
         await parts.free_spare_space()
     has_new_volume = await parts.containers.create(main)
@@ -143,8 +146,8 @@ async def renew_files(task: Task, parts: TaskDependencies) -> bool:
 
     Raises ContainerError, OSError.
     """
-    confidential = with_secrets(task, expanded(task, parts.node), parts.node, parts.payloads)
-    return await parts.containers.renew_files(task.id, _files(confidential, parts))
+    _, files = await _with_files(task, expanded(task, parts.node), parts)
+    return await parts.containers.renew_files(task.id, files)
 
 
 def decide(task: Task, image_id: str, image: ImageConfig) -> PreparedTask:
@@ -157,9 +160,14 @@ def decide(task: Task, image_id: str, image: ImageConfig) -> PreparedTask:
     )
 
 
-def _files(task: Task, parts: TaskDependencies) -> tuple[PlacedFile, ...]:
-    """The secrets and configs of an expanded task."""
-    return parts.payloads.files(task, lambda what, text: render_payload(what, text, task, parts.node, parts.payloads))
+async def _with_files(assigned: Task, wanted: Task, parts: TaskDependencies) -> tuple[Task, tuple[PlacedFile, ...]]:
+    """Return the expanded task `wanted` with the secrets in its variables, and its secrets and configs as files."""
+
+    def fill() -> tuple[Task, tuple[PlacedFile, ...]]:
+        confidential = with_secrets(assigned, wanted, parts.node, parts.payloads)
+        return confidential, files_of(confidential, parts.node, parts.payloads)
+
+    return await parts.payloads.expanding(assigned, fill)
 
 
 def _order(task: Task, image_id: str, image: ImageConfig, host: str) -> Order | None:
