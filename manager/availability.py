@@ -2,6 +2,7 @@
 
 from flota.base.deadlines import CONNECT_ROUND_TRIPS, PAUSE_AND_RECONNECT
 from flota.manager.clock import seconds
+from flota.model.features import is_too_old
 from flota.specs.node_availability import availability as availability
 from flota.specs.node_availability import awaits_reboot as awaits_reboot
 from flota.v1.objects_pb2 import Node
@@ -41,6 +42,11 @@ def is_given_up(node: Node) -> bool:
 def is_restarting(node: Node) -> bool:
     """Whether the node's daemon stopped gracefully and is expected back. Its containers stay in service."""
     return node.status.state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by")
+
+
+def is_refused(node: Node) -> bool:
+    """Whether the node gets no session because of its release. It counts as restarting, but confirms nothing."""
+    return is_restarting(node) and is_too_old(node.description.engine.version)
 
 
 def runs_without_daemon(node: Node) -> bool:

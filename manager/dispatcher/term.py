@@ -19,7 +19,7 @@ import structlog
 from flota.base.background import TaskGroup
 from flota.base.deadlines import MAX_DELAY, RESTART_TIMEOUT, TOLERATED_PAUSE
 from flota.base.timer_alignment import aligned
-from flota.manager.availability import is_restarting
+from flota.manager.availability import is_refused, is_restarting
 from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
 from flota.manager.dispatcher.attachment_tasks import take_place
@@ -595,7 +595,8 @@ class Term:
 
     def _is_expected(self, node_id: str) -> bool:
         """Whether a node without a session may be back soon."""
-        return self._presence.state(node_id) != NodeState.NODE_STATE_DOWN
+        node = self._store.nodes.get(node_id)
+        return self._presence.state(node_id) != NodeState.NODE_STATE_DOWN and not (node and is_refused(node))
 
     def _release_task(self, task_id: str) -> None:
         self._held_back.discard(("task", task_id))

@@ -1,7 +1,7 @@
 """Node problems that the managers detect themselves, without a report from the node."""
 
 from flota.base.deadlines import PAUSE_AND_RECONNECT
-from flota.manager.availability import availability, is_overdue, is_restarting
+from flota.manager.availability import availability, is_overdue, is_refused
 from flota.manager.ca.service import certificate_end
 from flota.manager.clock import seconds
 from flota.manager.problems.model import (
@@ -17,7 +17,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.model.command_lines import shell_words
-from flota.model.features import OLDEST_RELEASE, is_too_old
+from flota.model.features import OLDEST_RELEASE
 from flota.model.networks.node_addresses import node_address
 from flota.model.networks.node_reach import is_private
 from flota.specs.fixes import Fix, offer
@@ -118,7 +118,8 @@ def down(view: View, node: Node) -> Findings:
             fix = "start it, and run flota doctor there; if it is gone: " + remove
         yield DOWN.problem(node, text, fix, pending=is_expected_back(node))
         return
-    if is_restarting(node) and is_too_old(version := node.description.engine.version):
+    if is_refused(node):
+        version = node.description.engine.version
         text = f"node {name} is refused: it runs flota {version}, and the swarm needs {OLDEST_RELEASE} or later"
         fix = Fix(f"on {name}: systemctl stop flota-handover flota; then install the swarm's release there")
         yield DISCONNECTED.problem(node, text, fix)

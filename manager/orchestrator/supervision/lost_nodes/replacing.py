@@ -8,7 +8,7 @@ these tasks when the node returns. docs/reference/failures.md lists the times.
 import math
 from datetime import UTC, datetime
 
-from flota.manager.availability import is_given_up, is_restarting
+from flota.manager.availability import is_given_up, is_refused, is_restarting
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.model.task_states import is_presumed_lost
@@ -97,6 +97,8 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
         return f"{name} is unreachable: the task may still run, and is not stopped unless another serves in its place"
     if not is_away(node):
         return ""
+    if is_refused(node):
+        return f"{name} is refused for its release: waiting for its upgrade"
     if is_restarting(node):
         return f"flota on {name} is stopped or restarts: waiting for it until {_time(seconds(node.status.back_by))}"
     at = lost_at(service, node, cluster)

@@ -12,7 +12,7 @@ from flota.manager.dispatcher.term import Term
 from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.auth.callers import Caller
-from flota.rpc.errors import Unavailable
+from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import SessionRequest
 from flota.v1.objects_pb2 import Node, Task
@@ -174,6 +174,34 @@ def test_a_stop_waits_for_a_slow_restart_while_another_task_serves(another_serve
             assert scene.desired["t1"] == (RUNNING if another_serves else SHUTDOWN)
             await asyncio.sleep(2)
             assert scene.desired["t1"] == SHUTDOWN
+
+    run(story())
+
+
+@pytest.mark.parametrize("when", ["before the stop", "during the stop", "under another leader", "never"])
+def test_a_stop_waits_for_a_restarting_node_unless_it_is_refused_for_its_release(when):
+    async def refuse_if(scene, moment):
+        if when == moment:
+            with pytest.raises(FailedPrecondition, match="too old"):
+                await scene.connect("w2", description={"engine": {"version": "0.9.0"}})
+        await asyncio.sleep(1)
+
+    async def story():
+        async with running() as scene:
+            await scene.create(task("t2", "w1", "n1", state=RUNNING))
+            await scene.stall("w2", 0)
+            await scene.term.announce_restart("w2", scene.sessions["w2"])
+            await refuse_if(scene, "under another leader")
+            for name in ("w1", "leader"):
+                await scene.stall(name, 0)
+            scene.lead()
+            await scene.connect("w1")
+            await refuse_if(scene, "before the stop")
+            await scene.stop_task("t1")
+            await asyncio.sleep(10)
+            assert (scene.desired["t1"] == RUNNING) == (when in ("during the stop", "never"))
+            await refuse_if(scene, "during the stop")
+            assert (scene.desired["t1"] == RUNNING) == (when == "never")
 
     run(story())
 

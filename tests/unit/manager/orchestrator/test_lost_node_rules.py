@@ -3,6 +3,7 @@
 import math
 
 from flota.manager.orchestrator.model.tasks import is_news_for_tasks
+from flota.manager.orchestrator.service_decision import decide
 from flota.manager.orchestrator.supervision.lost_nodes import orphans, replacing
 from flota.v1.objects_pb2 import Task
 from tests.unit.manager.orchestrator.situations import Situation, check
@@ -17,6 +18,10 @@ def lost_after(case: Situation) -> str:
 def orphaned_a_day_later(case: Situation) -> list[Task]:
     groups = orphans.orphaned("n1", case.tables, NOW + orphans.ORPHAN_AFTER)
     return [task for group in groups for task in group.update]
+
+
+def begun_slots(case: Situation) -> str:
+    return " ".join(str(task.slot) for group in decide("web", case.world).groups for task in group.create)
 
 
 def test_the_time_until_a_task_counts_as_lost():
@@ -64,6 +69,16 @@ def test_the_task_of_an_unreachable_node_is_replaced_in_time():
     check(table, Situation.task_writes)
 
 
+def test_an_update_begins_with_the_slots_that_are_not_on_a_refused_node():
+    table = """
+        # A task on a refused node cannot be stopped, so it must not take the turn of another.
+        web=updating,2-replicas task=old task2=old,slot2,on-n2 n2            | 1
+        web=updating,2-replicas task=old task2=old,slot2,on-n2 n2 n1=refused | 2
+        web=updating,2-replicas task=old task2=old,slot2,on-n2 n2=refused    | 1
+    """
+    check(table, begun_slots)
+
+
 def test_a_task_says_what_happens_to_it():
     table = """
         # A task has no message about waiting if its node is ready, or is not expected back.
@@ -80,6 +95,7 @@ def test_a_task_says_what_happens_to_it():
         n1=down                   | n1 is unreachable: the task counts as lost from 1970-01-01 00:16:45 UTC
         n1=down task=told-to-stop | * the task counts as stopped from *
         n1=restarting             | flota on n1 is stopped or restarts: *
+        n1=refused                | n1 is refused for its release: *
 
         # A task that is presumed lost says whether its node is back.
         n1=down task=presumed-lost | n1 is unreachable: the task may still run*

@@ -10,6 +10,8 @@ unknown: has not reported to the new leader yet
     status.state=NODE_STATE_UNKNOWN
 restarting: restarts its daemon, and is due back in 200s
     status={state:NODE_STATE_DISCONNECTED,back_by:<in-200s>}
+refused: is refused for its release
+    status={state:NODE_STATE_DISCONNECTED,back_by:<in-200s>} description.engine.version="0.9.0"
 since-<time>: entered its state <time>
     status.since=<time>
 back-<time>: became ready again <time>
