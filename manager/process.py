@@ -81,6 +81,7 @@ from flota.manager.volumes.leases.extensions import LeaseExtensions, ask_manager
 from flota.manager.volumes.moves.loop import Moves
 from flota.manager.volumes.moves.nodes import CalledTransferNodes
 from flota.manager.volumes.moves.service import VolumeMoves
+from flota.model.features import OLDEST_RELEASE
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, Unavailable
@@ -406,6 +407,11 @@ class Manager:
                     await self._wait_for_state(raft)
                     return
             limit = self._transport.servicer.bulk_data_at + _STATE_TIMEOUT - time.monotonic()
+        if too_old := ", ".join(sorted(self._transport.servicer.too_old)):
+            raise Unavailable(
+                f"this manager refuses the managers whose flota is before {OLDEST_RELEASE} ({too_old}): "
+                f"upgrade the swarm to {OLDEST_RELEASE}, or demote this node"
+            )
         raise Unavailable(f"this manager did not catch up with the others within {_STATE_TIMEOUT:g} s")
 
     async def _wait_for_state(self, raft: RaftNode) -> None:

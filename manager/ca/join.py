@@ -3,7 +3,7 @@
 A bare TLS handshake comes first. The node compares the digest of the manager's root with the digest in the token. It
 also presents a client certificate made from the token, and the manager closes the connection if the token is wrong.
 Only then does the node request a certificate. Each failure has its own message: unreachable, another cluster, token
-refused, clock skew.
+refused, clock skew, a release that is too old.
 """
 
 import asyncio
@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import grpc
+import grpc.aio
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509 import load_pem_x509_certificate
@@ -25,6 +26,7 @@ from OpenSSL import SSL
 from flota.base.deadlines import CONNECT_ROUND_TRIPS, RoundTrip
 from flota.manager.ca.certificates import create_request
 from flota.manager.ca.clocks import clock_at, clocks_differ, with_deadline
+from flota.model.features import OLDEST_COMMIT, OLDEST_RELEASE
 from flota.rpc.address_race import as_connected
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.tokens import SKEW, JoinToken, joiner_certificate, made_at, root_digest
@@ -32,6 +34,8 @@ from flota.rpc.channels import MANAGER_NAME, join_channel, node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied, Unavailable, error_from
 from flota.v1.ca_pb2 import IssueNodeCertificateRequest, IssueNodeCertificateResponse
 from flota.v1.ca_pb2_grpc import NodeCaStub
+from flota.v1.dispatcher_pb2_grpc import DispatcherStub
+from flota.v1.images_pb2 import RecordRemovedImagesRequest
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
 
 if TYPE_CHECKING:
@@ -141,8 +145,8 @@ async def request_certificate(
 ) -> IssuedIdentity:
     """Exchange a join token for an identity, through the first reachable manager.
 
-    Raises InvalidArgument (malformed token), and the errors of `probe`. If no manager is reachable, the error is that
-    of the last address.
+    Raises InvalidArgument (malformed token), FailedPrecondition (the manager is too old), and the errors of `probe`. If
+    no manager is reachable, the error is that of the last address.
     """
     token = JoinToken.parse(token_text)
     certificate_pem, key_pem = joiner_certificate(token)
@@ -156,10 +160,30 @@ async def request_certificate(
         async with join_channel(root_pem, certificate_pem, key_pem, address) as channel:
             # The manager has just answered, so wait for the connection: a busy manager may drop a handshake.
             limit = _ISSUE_TIMEOUT + CONNECT_ROUND_TRIPS * round_trip
+            await _check_release(channel, address, limit)
             stub = NodeCaStub(channel)
             issued = await _issue(stub, root_pem, availability, address_ranges, limit=limit, wait_for_ready=True)
             return replace(issued, round_trip=round_trip)
     raise failure
+
+
+async def _check_release(channel: grpc.aio.Channel, address: str, limit: float) -> None:
+    """Refuse a manager that is too old to run beside this node. Changes nothing there. Raises a FlotaError."""
+    # No manager tells a joiner its release. 0.10.0 has added this method: it denies the call, and older ones lack it.
+    try:
+        await DispatcherStub(channel).RecordRemovedImages(
+            RecordRemovedImagesRequest(), timeout=limit, wait_for_ready=True
+        )
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+            raise FailedPrecondition(
+                f"nothing was changed: the manager at {address} runs a flota before {OLDEST_RELEASE}, and this release "
+                f"cannot run beside it. Upgrade the swarm first, in a clone on a manager: git checkout {OLDEST_COMMIT} "
+                f"&& tools/flota upgrade --to {OLDEST_RELEASE}. Or install the swarm's release on this machine: "
+                "flota node ls shows it"
+            ) from None
+        if error.code() != grpc.StatusCode.PERMISSION_DENIED:
+            raise error_from(error) from None
 
 
 async def renew_certificate(identity: Identity, managers: Sequence[str]) -> IssuedIdentity:
@@ -185,6 +209,7 @@ async def _issue(
 ) -> IssuedIdentity:
     request_pem, key_pem = create_request()
     try:
+        # Only a leader of 0.10.0 reads `reads_usage_period`.
         answer: IssueNodeCertificateResponse = await stub.IssueNodeCertificate(
             IssueNodeCertificateRequest(
                 csr=request_pem, availability=availability, address_ranges=address_ranges, reads_usage_period=True

@@ -22,6 +22,7 @@ from flota.manager.raft.log_writer import LogWriter
 from flota.manager.raft.quorum import has_quorum
 from flota.manager.raft.timings import NO_DELAYS, Timings
 from flota.manager.raft.transport import RaftTransport
+from flota.model.features import OLDEST_RELEASE
 from flota.v1.raft_pb2 import Member, MemberTimings
 
 _NEVER = float("-inf")
@@ -267,4 +268,6 @@ class QuorumWatch:
     def _describe(self, status: MemberStatus) -> str:
         problem = f", its disk refuses: {status.disk_problem}" if status.disk_problem else ""
         problem += ", its history differs" if status.diverged else ""
+        if status.node_id in self._transport.servicer.too_old:
+            problem += f", refused because its flota is before {OLDEST_RELEASE}"
         return f"{self.name_of(status.node_id)} ({status.address}{problem})"

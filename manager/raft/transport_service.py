@@ -85,6 +85,8 @@ class TransportServicer(RaftTransportServicer):
         self.problems: dict[int, str] = {}
         # The feature level that each member last reported.
         self.levels: dict[int, int] = {}
+        # The node ids of the managers whose last stream was refused for their release.
+        self.too_old: set[str] = set()
         self.timings: dict[int, MemberTimings] = {}
         self.round_trips = RoundTrips()
         # When the last fragment of a large batch, or chunk of a snapshot, arrived.
@@ -126,6 +128,7 @@ class TransportServicer(RaftTransportServicer):
                     await context.abort(grpc.StatusCode.UNAVAILABLE, "this manager is starting or stopping")
                     return
                 if batch.HasField("sender") and batch.feature_level < OLDEST_LEVEL:
+                    self.too_old.add(caller.node_id)
                     # Not a reply with an error, which would tell the sender that it was removed.
                     raise FailedPrecondition(f"a manager needs flota {OLDEST_RELEASE} or later in this swarm")
                 if batch.fragment:
@@ -142,6 +145,7 @@ class TransportServicer(RaftTransportServicer):
                 if sender not in receiver.history.conflicts:
                     self._note(sender, batch.trouble)
                 if batch.HasField("sender"):
+                    self.too_old.discard(caller.node_id)
                     self.levels[sender] = batch.feature_level
                     receiver.add_sender(batch.sender)
                 if batch.HasField("timings"):

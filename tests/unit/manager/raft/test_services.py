@@ -76,6 +76,21 @@ async def test_a_manager_that_is_too_old_is_not_heard_and_not_told_that_it_was_r
     assert first.node.raft.term < 1000
 
 
+async def test_a_manager_that_is_too_old_is_named_until_it_is_upgraded(machines):
+    second = machines.make("m2")
+    await second.start(join=machines.all["m1"].address)
+    await second.node.wait_until_voter()
+    first, sender = machines.all["m1"], second.node.member
+    await second.stop()
+    hello = message(sender.raft_id, to=first.node.raft.id)
+    async with node_channel(second.identity, first.address) as channel:
+        for level in (OLDEST_LEVEL - 1, OLDEST_LEVEL):
+            call = RaftTransportStub(channel).Stream([RaftBatch(messages=[hello], sender=sender, feature_level=level)])
+            await call.code()
+            is_named = "refused because its flota is before 0.10.0" in str(first.node.quorum.error())
+            assert is_named == (level < OLDEST_LEVEL)
+
+
 async def test_a_stream_belongs_to_one_member(stub):
     call = stub.Stream()
     await call.write(RaftBatch(messages=[message()]))
