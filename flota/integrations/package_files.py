@@ -26,6 +26,8 @@ from flota.v1.upgrades_pb2 import Package, PackageSources
 MAX_SIZE = 512 << 20
 CHUNK_SIZE = 256 << 10
 # Debian's policy, 5.6.12.
+# The error of a node that was installed with pip or from a checkout. Commands compare it with that of any release.
+NOT_PACKAGED = "no Debian package installed flota there: upgrade it as it was installed, then run flota setup"
 VERSION = re.compile(r"[0-9][A-Za-z0-9.+:~-]{0,99}")
 ARCHITECTURE = re.compile(r"[a-z0-9]{1,20}")
 # The package has a directory for each version (cli/packaging/debian/postinst).

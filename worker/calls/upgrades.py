@@ -26,7 +26,7 @@ import structlog
 from flota.base.background import in_thread
 from flota.base.processes import programs
 from flota.base.wall_time import age_of
-from flota.integrations.package_files import VERSION, running_sources, running_version
+from flota.integrations.package_files import NOT_PACKAGED, VERSION, running_sources, running_version
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1 import upgrades_pb2_grpc
 from flota.v1.upgrades_pb2 import (
@@ -42,7 +42,6 @@ from flota.v1.upgrades_pb2 import (
 from flota.worker.calls.kept_packages import KeptPackages
 
 _log = structlog.get_logger("upgrade")
-_BY_HAND = "no Debian package installed flota there: upgrade it as it was installed, then run flota setup"
 # Timeouts in seconds: for `apt-get update`, for any other command, and for an installation to take its lock.
 _REFRESH_LIMIT = 120.0
 _LIMIT = 30.0
@@ -66,7 +65,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
     async def CheckReleases(self, request: CheckReleasesRequest, context: Any) -> AsyncIterator[NodeRelease]:
         """Report this node's running release, its last upgrade and the available versions."""
         if not self._running:
-            yield NodeRelease(error=_BY_HAND)
+            yield NodeRelease(error=NOT_PACKAGED)
             return
         release = NodeRelease(
             running=self._running, sources=self._sources, upgrade=await asyncio.to_thread(self._newest)
@@ -95,7 +94,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
         if not VERSION.fullmatch(version):
             raise InvalidArgument(f"invalid version {version!r}: a package's version is needed, such as 1.2.0")
         if not self._running:
-            raise FailedPrecondition(_BY_HAND)
+            raise FailedPrecondition(NOT_PACKAGED)
         async with self._turn:
             newest = await asyncio.to_thread(self._newest)
             if newest is not None and newest.state == Upgrade.STATE_INSTALLING:
@@ -116,7 +115,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
     async def GetPackage(self, request: GetPackageRequest, context: Any) -> AsyncIterator[PackagePart]:
         """Raises NotFound, FailedPrecondition."""
         if not self._running:
-            raise FailedPrecondition(_BY_HAND)
+            raise FailedPrecondition(NOT_PACKAGED)
         package = await self._packages.get(request.version, await self._own_architecture())
         async for part in self._packages.read(package):
             yield part
@@ -124,7 +123,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
     async def PutPackage(self, request_iterator: AsyncIterator[PackagePart], context: Any) -> Package:
         """Raises InvalidArgument or FailedPrecondition, in which case nothing has changed."""
         if not self._running:
-            raise FailedPrecondition(_BY_HAND)
+            raise FailedPrecondition(NOT_PACKAGED)
         package = (await anext(request_iterator, PackagePart())).package
         if package.architecture != (own := await self._own_architecture()):
             raise InvalidArgument.of("architecture", package.architecture, f"this node needs a package for {own}")

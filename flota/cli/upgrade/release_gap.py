@@ -5,9 +5,11 @@ from typing import NamedTuple
 from flota.cli.packaging import sources
 from flota.cli.upgrade.plan import Snapshot, in_order, name_of
 from flota.client.lines import multiline
+from flota.integrations.package_files import NOT_PACKAGED
 from flota.model.command_lines import shell_words
 from flota.model.features import OLDEST_COMMIT, OLDEST_LEVEL, OLDEST_RELEASE, is_too_old, level_of
 from flota.v1.types_pb2 import NodeState
+from flota.v1.upgrades_pb2 import NodeRelease
 
 
 class Gap(NamedTuple):
@@ -38,33 +40,56 @@ def gap_to(version: str, snapshot: Snapshot, flags: str) -> Gap | None:
 
 
 def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> str:
-    def all_have(wanted: str) -> bool:
-        releases = [release for release in snapshot.releases.values() if not release.error]
-        return bool(releases) and all(wanted in (one.running, *one.available) for one in releases)
-
-    upgrade = f"flota{flags} upgrade --to {OLDEST_RELEASE}"
-    if all_have(OLDEST_RELEASE):
-        step = [upgrade]
-    else:
-        folder, origin = f"flota-{OLDEST_RELEASE}", sources.repository_with(OLDEST_COMMIT) or "FLOTA_URL"
-        step = [
-            f"git clone {shell_words(origin, folder)}",
-            f"git -C {shell_words(folder)} checkout {OLDEST_COMMIT}",
-            f"{folder}/tools/{upgrade}",
+    errors = {node_id: release.error for node_id, release in snapshot.releases.items()}
+    by_hand = ", ".join(name_of(node) for node in in_order(snapshot.nodes) if errors.get(node.id) == NOT_PACKAGED)
+    packaged = [release for release in snapshot.releases.values() if not release.error]
+    rolling, at_once = [], []
+    if packaged or not by_hand:
+        rolling += [
+            f"Upgrade to {OLDEST_RELEASE} first, wait ten minutes, and repeat this command:",
+            *(f"  {command}" for command in _upgrade_to_oldest(packaged, flags)),
         ]
-    file = (
-        f"./flota_{shell_words(version)}_$(dpkg --print-architecture).deb    # a copy of your package, "
-        "or of that of make deb"
-    )
-    is_offered = all(release.offered == version for release in snapshot.releases.values() if not release.error)
+        at_once += ["Then install the package on every node, workers first:", f"  {_install(version, packaged)}"]
+    if by_hand:
+        rolling += [
+            f"flota upgrade skips {by_hand}, where no package installed flota. Install {OLDEST_RELEASE} there, "
+            "one node at a time, workers first:",
+            *_install_by_hand(OLDEST_COMMIT),
+            f"Ten minutes after the last manager, install {version} in the same way.",
+        ]
+        at_once += [f"Then install {version} on {by_hand}, workers first:", *_install_by_hand("COMMIT")]
     return multiline(
         [
             f"nothing was changed: flota {version} cannot run beside {', '.join(old)}",
-            f"Upgrade to {OLDEST_RELEASE} first, wait ten minutes, and repeat this command:",
-            *(f"  {command}" for command in step),
+            *rolling,
             "Or upgrade all nodes at once, with an outage. Stop every node, managers first:",
             "  systemctl stop flota-handover flota",
-            "Then install the package on every node, workers first:",
-            f"  apt install {f'flota={shell_words(version)}' if is_offered else file}",
+            *at_once,
         ]
     )
+
+
+def _upgrade_to_oldest(releases: list[NodeRelease], flags: str) -> list[str]:
+    upgrade = f"flota{flags} upgrade --to {OLDEST_RELEASE}"
+    if releases and all(OLDEST_RELEASE in (one.running, *one.available) for one in releases):
+        return [upgrade]
+    folder, origin = f"flota-{OLDEST_RELEASE}", sources.repository_with(OLDEST_COMMIT) or "FLOTA_URL"
+    return [
+        f"git clone {shell_words(origin, folder)}",
+        f"git -C {shell_words(folder)} checkout {OLDEST_COMMIT}",
+        f"{folder}/tools/{upgrade}",
+    ]
+
+
+def _install(version: str, releases: list[NodeRelease]) -> str:
+    if releases and all(release.offered == version for release in releases):
+        return f"apt install flota={shell_words(version)}"
+    file = f"./flota_{shell_words(version)}_$(dpkg --print-architecture).deb"
+    return f"apt install {file}    # a copy of your package, or of that of make deb"
+
+
+def _install_by_hand(commit: str) -> list[str]:
+    return [
+        f"  pip install git+FLOTA_URL@{commit} && flota setup    # or uv tool install",
+        f"  git checkout {commit} && tools/flota setup    # instead, in a checkout",
+    ]

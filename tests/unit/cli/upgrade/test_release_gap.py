@@ -9,8 +9,12 @@ from flota.cli.commands import setup, upgrade
 from flota.cli.machine import installation
 from flota.cli.packaging import sources
 from flota.cli.upgrade import plan, run
+from flota.cli.upgrade.release_gap import gap_to
+from flota.integrations.package_files import NOT_PACKAGED
 from flota.model.features import OLDEST_LEVEL
+from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
+from flota.v1.upgrades_pb2 import NodeRelease
 
 
 @pytest.fixture(autouse=True)
@@ -71,6 +75,31 @@ def test_the_printed_commands_fetch_the_release_in_between(swarm, flota, tmp_pat
     assert 'version = "0.10.0"' in (tmp_path / "flota-0.10.0/pyproject.toml").read_text()
     assert step.endswith(" upgrade --to 0.10.0")
     assert (stop, install) == ("systemctl stop flota-handover flota", "apt install flota=0.11.0")
+
+
+@pytest.mark.parametrize(
+    ("errors", "skipped", "apt"),
+    [
+        ((NOT_PACKAGED, NOT_PACKAGED), "w1, w2", ""),
+        (("", NOT_PACKAGED), "w2", "apt install flota=0.11.0"),
+        (("", ""), "", "apt install flota=0.11.0"),
+        (("it has not answered", "it has not answered"), "", "apt install ./flota_0.11.0_"),
+    ],
+)
+def test_the_printed_commands_suit_the_way_each_node_was_installed(errors, skipped, apt):
+    releases = {
+        name: NodeRelease(error=error) if error else NodeRelease(running="0.9.0", offered="0.11.0")
+        for name, error in zip(("w1", "w2"), errors, strict=True)
+    }
+    nodes = [
+        Node(id=name, description={"engine": {"version": "0.9.0"}}, status={"state": NodeState.NODE_STATE_READY})
+        for name in releases
+    ]
+    refusal = gap_to("0.11.0", plan.Snapshot(nodes, releases), "").refusal
+    assert apt in refusal
+    assert ("apt install" in refusal, "upgrade --to 0.10.0" in refusal) == (bool(apt),) * 2
+    for step in (f"skips {skipped},", "pip install git+FLOTA_URL@666d1e6 && flota setup", f"0.11.0 on {skipped},"):
+        assert (step in refusal) == bool(skipped)
 
 
 @pytest.mark.parametrize(
