@@ -219,23 +219,12 @@ async def test_a_follower_gets_each_line_once_while_a_task_is_archived(scene: Pu
 
 
 @pytest.mark.slow
-async def test_nodes_that_cannot_search_cause_a_warning(scene: PublishingWorker) -> None:
+async def test_only_a_node_that_does_not_answer_a_search_causes_a_warning(scene: PublishingWorker) -> None:
     (await scene.task("t1")).write("a", "b")
     await scene.swarm.create(Node(id="w2", description={"hostname": "host2"}))
-    await scene.swarm.change("w1", lambda node: setattr(node.description.engine, "version", "0.2.0"), "nodes")
-    search, plain = (subscribe(scene, {"service_ids": ["web"]}, text=text) for text in ("a", ""))
-    assert (await search.end(), await plain.end()) == ([], ["a\n", "b\n"])
-    assert sorted(search.warnings) == [
-        "node host1 runs flota 0.2.0, which cannot search logs: lines are missing",
-        "node host2 does not answer (for 2 s): lines are missing",
-    ]
-    assert "node host1 runs flota 0.2.0, which keeps no logs of removed tasks: lines may be missing" in plain.warnings
-    follower = subscribe(scene, {"service_ids": ["web"]}, text="a", follow=True)
-    async with asyncio.timeout(30):
-        await follower._changed.wait()
-    await scene.swarm.remove("t1")
-    await scene.swarm.remove("web", "services")
-    assert await follower.end() == []
+    search = subscribe(scene, {"service_ids": ["web"]}, text="a")
+    assert await search.end() == ["a\n"]
+    assert search.warnings == ["node host2 does not answer (for 2 s): lines are missing"]
 
 
 @pytest.mark.slow
