@@ -19,7 +19,6 @@ class Reason(StrEnum):
     JOINER_UNREACHABLE = "joiner-unreachable"
     NAME_TAKEN = "name-taken"
     JOB_MODE_FIXED = "job-mode-fixed"
-    NO_LOGS_SELECTED = "no-logs-selected"
     ATTACHMENT_REFUSED = "attachment-refused"
     PROGRAM_NOT_FOUND = "program-not-found"
     PROGRAM_NOT_EXECUTABLE = "program-not-executable"

@@ -64,8 +64,8 @@ async def leave(node: Node, force: bool) -> None:
     async with node.lock:
         if not node.is_member:
             raise FailedPrecondition("This node is not part of a swarm", reason=Reason.WRONG_SWARM_STATE)
-        if node.trouble and node.clone is None and not force:
-            raise FailedPrecondition(node.trouble)
+        if node.membership_error and node.clone is None and not force:
+            raise FailedPrecondition(node.membership_error)
         node.operation = "leave"
         try:
             if node.is_manager:

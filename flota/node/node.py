@@ -117,7 +117,7 @@ class Node:
         self.identity: Identity | None = None
         self.bootstrap: BootstrapOptions | None = None
         # The error that keeps this member node from participating in the swarm; empty if there is none.
-        self.trouble = ""
+        self.membership_error = ""
         # If this machine is a clone: the identity and the record from its disk.
         self.clone: tuple[Identity, NodeRecord] | None = None
         self._boot_id = ""
@@ -176,7 +176,7 @@ class Node:
             self.begin(kept_logs.report(kept))
         if KeyRing.is_locked(self.paths.raft):
             # Do not start the worker either: it would assume that the node has left, and remove its containers.
-            self.record, self.trouble, self.locked = None, LOCKED, True
+            self.record, self.membership_error, self.locked = None, LOCKED, True
             await asyncio.to_thread(_remove_tree, self.paths.open_identity)
             await _remove_checkouts(self.paths)
             _log.warning("this manager is locked: it waits for its unlock key", remedy="flota swarm unlock")
@@ -194,7 +194,7 @@ class Node:
     async def resume(self, keys: Keys) -> None:
         """Resume the stored membership with the given `keys`. Raises CannotStart."""
         self.keys = keys
-        self.trouble, self.locked, self.clone = "", False, None
+        self.membership_error, self.locked, self.clone = "", False, None
         self.record = records.load(self.paths.record)
         try:
             Identity.finish(self.paths.identity)
@@ -205,11 +205,11 @@ class Node:
         except (OSError, ValueError) as error:
             # Do not start the worker: it would assume that the node has left, and remove its containers.
             self.record = None
-            self.trouble = (
+            self.membership_error = (
                 f"the identity in {self.paths.identity} cannot be read ({error}): put it back and restart flota, or "
                 "run flota swarm leave --force and join again"
             )
-            _log.error("cannot take part in the swarm", reason=self.trouble)
+            _log.error("cannot take part in the swarm", reason=self.membership_error)
             await _remove_checkouts(self.paths)
             return
         if self.record is not None:
@@ -256,7 +256,7 @@ class Node:
         except OSError as error:
             _log.warning("cannot store that this machine is a clone", reason=str(error))
         await self.manager.stop()
-        self.clone, self.trouble = (self.identity, self.record), clones.problem(reason)
+        self.clone, self.membership_error = (self.identity, self.record), clones.problem(reason)
         self.record = self.identity = self.session = self.move = None
         await self.run_outside_cluster()
         await _remove_checkouts(self.paths)
@@ -288,7 +288,7 @@ class Node:
     @property
     def is_member(self) -> bool:
         """Whether the machine is part of a cluster, or about to be."""
-        return self.record is not None or bool(self.trouble)
+        return self.record is not None or bool(self.membership_error)
 
     def names(self) -> list[str]:
         """This machine's names, including the address under which other nodes reach it."""
@@ -322,8 +322,8 @@ class Node:
 
     def require_manager(self) -> Child:
         """Return the manager child. Raises FailedPrecondition with Docker's message if this node is no manager."""
-        if self.trouble:
-            raise FailedPrecondition(self.trouble)
+        if self.membership_error:
+            raise FailedPrecondition(self.membership_error)
         if self.record is None:
             raise FailedPrecondition(NO_SWARM, reason=Reason.NOT_A_MANAGER)
         if not self.is_manager:
@@ -333,7 +333,7 @@ class Node:
     def require_worker(self) -> Child:
         """Return the worker child. Raises FailedPrecondition while the node is locked."""
         if self.locked:
-            raise FailedPrecondition(self.trouble)
+            raise FailedPrecondition(self.membership_error)
         return self.worker
 
     def manager_addresses(self) -> list[str]:
@@ -511,7 +511,7 @@ class Node:
     def forget(self) -> None:
         """Clear the membership state in memory."""
         self.record = self.identity = self.session = self.clone = self.move = None
-        self.trouble = self.signing_error = self.manager_problem = ""
+        self.membership_error = self.signing_error = self.manager_problem = ""
         self.locked = self.key_exposed = self._keys_locked = self.addresses_changed = False
         self.keys, self.missing_addresses = Keys(), {}
 

@@ -48,7 +48,7 @@ async def rejoin(node: Node, request: JoinRequest) -> JoinResponse | None:
         if node.expired:
             raise FailedPrecondition(node.expired)
         if node.clone is not None and await clone.original_manager(identity, stored):
-            raise FailedPrecondition(node.trouble)
+            raise FailedPrecondition(node.membership_error)
         status = await worker_status(node)
         if status.removed:
             return None
@@ -143,8 +143,8 @@ async def _until_in_session(node: Node, limit: float) -> bool:
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
             while not (status := await worker_status(node)).session:
-                if node.trouble:
-                    raise FailedPrecondition(node.trouble)
+                if node.membership_error:
+                    raise FailedPrecondition(node.membership_error)
                 if status.removed:
                     raise FailedPrecondition(f"{status.session_error}: run flota swarm leave, then join again")
                 await asyncio.sleep(_POLL_INTERVAL)

@@ -117,9 +117,9 @@ class Local(local_pb2_grpc.LocalServicer):
 def state_of(node: Node, status: AgentStatusResponse) -> tuple["InfoResponse.State.ValueType", str]:
     """Return the node's state and its error message, if any. `status` is the worker's status."""
     if node.locked:
-        return InfoResponse.STATE_LOCKED, node.trouble
-    if node.trouble or node.expired:
-        return InfoResponse.STATE_ERROR, node.trouble or node.expired
+        return InfoResponse.STATE_LOCKED, node.membership_error
+    if node.membership_error or node.expired:
+        return InfoResponse.STATE_ERROR, node.membership_error or node.expired
     if node.operation in ("init", "join"):
         return InfoResponse.STATE_PENDING, ""
     if node.record is None:

@@ -19,7 +19,7 @@ async def unlock(node: Node, text: str) -> None:
         if not node.is_member:
             raise FailedPrecondition("This node is not part of a swarm", reason=Reason.WRONG_SWARM_STATE)
         if not node.locked and not await _lost_its_key(node):
-            raise FailedPrecondition(node.trouble or "swarm is not locked")
+            raise FailedPrecondition(node.membership_error or "swarm is not locked")
         try:
             keys = await asyncio.to_thread(Keys.of_directory, node.paths.raft, [key])
         except StorageLocked:

@@ -2,7 +2,6 @@
 
 from flota.manager.store import ReadTables
 from flota.model.command_lines import shell_words
-from flota.model.error_reasons import Reason
 from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.patterns import Pattern
@@ -25,7 +24,7 @@ def check(request: SubscribeLogsRequest, tables: ReadTables) -> None:
     if name and not options.archived:
         raise InvalidArgument(f"the name {name} selects archived logs: set the option archived, or use an id")
     if not selector.service_ids and not selector.task_ids and not name:
-        raise InvalidArgument("no logs are selected: name at least one service or task", reason=Reason.NO_LOGS_SELECTED)
+        raise InvalidArgument("no logs are selected: name at least one service or task")
     for service_id in selector.service_ids:
         if tables.services.get(service_id) is None:
             raise NotFound.of("service", service_id)

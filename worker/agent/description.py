@@ -123,8 +123,10 @@ def describe(
             memory_bytes=total_memory(),
             generic=[*generic, *(one for one in devices if one.kind not in declared)],
         ),
-        # Only a leader of 0.10.0 reads this.
+        # Only a leader of 0.10.0 reads these three.
         copies_volumes=True,
+        prefetches_images=True,
+        renumbers_networks=True,
         engine=EngineDescription(version=_VERSION, labels=dict(config.engine_labels)),
         tls_info=_tls_info(identity) if identity is not None else None,
         data_path_address=config.data_path_address,
@@ -146,10 +148,8 @@ def describe(
         door_faults=proxy_faults,
         reach=reach,
         network_devices=network_devices,
-        prefetches_images=True,
         address_ranges=address_ranges,
         bridge_subnets=bridge_subnets,
-        renumbers_networks=True,
         conditions=conditions.listed(),
     )
 

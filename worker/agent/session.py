@@ -338,6 +338,7 @@ class Session:
     async def _take_assignments(self) -> None:
         time = asyncio.get_running_loop().time
         while True:
+            # Only a leader of 0.10.0 reads `takes_fragments`.
             call = self._stub.Assignments(AssignmentsRequest(session_id=self.id, takes_fragments=True))
             assembly = Assembly()
             try:

@@ -196,10 +196,9 @@ class Index:
             for image_id, one in self.images.items()
         }
         layers = {chain_id: _with_rest(one) for chain_id, one in self.layers.items()}
-        # The first release refuses a layer with a further field, but ignores a further section.
+        # Failed syncs have a section of their own, which is where 0.10.0 reads them too.
         failed_syncs = {chain_id: boot for chain_id, layer in layers.items() if (boot := layer.pop("failed_sync"))}
-        # `json_text` leaves version 1 out, but the first release requires the field.
-        document = {"version": _VERSION, "images": images, "layers": layers}
+        document: dict[str, Any] = {"images": images, "layers": layers}
         if failed_syncs:
             document["failed_syncs"] = failed_syncs
         if self.steps:

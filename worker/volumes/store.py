@@ -56,7 +56,6 @@ _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _DRIVERS = ("", "local")
 # The maximum seconds that a starting worker spends on marking the storage of volumes from an earlier release.
 _MARKING_TIMEOUT = 5.0
-_FIRST_FIELDS = ("name", "created", "labels", "options")
 
 
 class VolumeInUse(FailedPrecondition):
@@ -529,9 +528,7 @@ class Volumes:
         self._write_record(volume)
 
     def _write_record(self, volume: Volume, directory: Path | None = None) -> None:
-        # Omit the fields outside _FIRST_FIELDS if they are empty, because the first release rejects unknown fields.
-        # Only transferred volumes set them.
-        record = {key: value for key, value in asdict(volume).items() if value or key in _FIRST_FIELDS}
+        record = asdict(volume)
         path = (directory or self.directory / volume.name) / "volume.json"
         if history := existing(path).get(histories.KEY):
             record[histories.KEY] = history

@@ -26,7 +26,7 @@ _AREAS = {
     "firewall": "firewall",
     "backup": "backups",
     "floating": "floating addresses",
-    **dict.fromkeys(("route", "proxy", "certificate"), "front door"),
+    **dict.fromkeys(("route", "proxy", "certificate"), "reverse proxy"),
 }
 
 

@@ -156,8 +156,7 @@ async def swarm_package(session: Session, nodes: Sequence[Node], architecture: s
     if leader is None:
         raise CommandFailed("the swarm has no leader at the moment: try again")
     [own] = await _releases(session, [leader])
-    why = own.error or ("its flota is too old to keep packages" if not own.architecture else "")
-    if why:
+    if why := own.error:
         version = own.running or debian_version(leader.description.engine.version)
         raise NoSwarmPackage(f"the swarm has no package of flota {version} to give ({name_of(leader)}: {why})", version)
     why = "no manager has that architecture and release"

@@ -178,7 +178,7 @@ class BackupStatus(_message.Message):
 
     @_builtins.property
     def history(self) -> _types_pb2.VolumeHistory:
-        """For the swarm: one state for each backup, stored before the backup is made. Feature level 8."""
+        """For the swarm: one state for each backup, stored before the backup is made."""
 
     @_builtins.property
     def restore_test(self) -> _objects_pb2.RestoreTest: ...

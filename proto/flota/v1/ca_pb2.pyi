@@ -36,7 +36,7 @@ class IssueNodeCertificateRequest(_message.Message):
     """PEM. Subject and extensions are ignored: the CA decides them."""
     availability: _types_pb2.NodeAvailability.ValueType
     reads_usage_period: _builtins.bool
-    """The node reads its certificate's lifetime from the extension Private Key Usage Period, so notBefore may lie far in the past."""
+    """Always set, for leaders of 0.10.0: the node reads its certificate's lifetime from the Private Key Usage Period."""
     @_builtins.property
     def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """A joining node's address ranges, as in NodeDescription."""

@@ -563,9 +563,7 @@ class NetworkReport(_message.Message):
     error: _builtins.str
     """Why the node could not be queried; empty if it answered. Set by the leader."""
     untried: _builtins.str
-    """Why the node joined no trial network (for example, its worker is too old). Empty if it joined, or is the only node.
-    Set by the leader.
-    """
+    """Why the node joined no trial network. Empty if it joined, or is the only node. Set by the leader."""
     nodes_left_out: _builtins.int
     """The number of nodes, not counting DOWN ones, that exceeded the size limit of the trial networks. Set by the leader."""
     was_late: _builtins.bool

@@ -529,7 +529,7 @@ class ConfirmTasksResponse(_message.Message):
     @_builtins.property
     def unconfirmed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The tasks that are not running, or whose nodes have not answered yet. A confirmation request stays pending until
-        the node answers (Task.confirmation_asked_at). Tasks on nodes too old to support confirmation count as confirmed.
+        the node answers (Task.confirmation_asked_at).
         """
 
     def __init__(

@@ -4,8 +4,7 @@ isort:skip_file
 The protocol between a worker and the managers: sessions, task assignments and status reports.
 
 A worker opens Session and takes the session id from the first message. It then sends heartbeats (the first one
-immediately), opens Assignments, and reports task status. If the first session message has takes_reports set, the
-worker sends everything over the Reports stream.
+immediately), opens Assignments, and reports task status. It sends its reports over the Reports stream.
 
 The worker handles these errors in the same way for all calls:
 - UNAVAILABLE: there is no leader, or the leader changed. Retry on any manager, with a new session.
@@ -100,7 +99,7 @@ class SessionMessage(_message.Message):
     root_ca: _builtins.bytes
     """PEM of the root(s) to trust."""
     takes_reports: _builtins.bool
-    """This manager supports the Reports stream. A forwarding manager in between may still answer UNIMPLEMENTED."""
+    """Always set, for workers of 0.10.0: this manager supports the Reports stream."""
     succeeds_to_floating_addresses: _builtins.bool
     """The worker must call RenewAddresses even while it holds no address, because it may be given one while it has no
     session.
@@ -817,7 +816,7 @@ class AssignmentsRequest(_message.Message):
     TAKES_FRAGMENTS_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     takes_fragments: _builtins.bool
-    """The worker understands AssignmentsMessage.fragment."""
+    """Always set, for leaders of 0.10.0: the worker understands AssignmentsMessage.fragment."""
     def __init__(
         self,
         *,

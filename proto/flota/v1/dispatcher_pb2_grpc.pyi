@@ -4,8 +4,7 @@ isort:skip_file
 The protocol between a worker and the managers: sessions, task assignments and status reports.
 
 A worker opens Session and takes the session id from the first message. It then sends heartbeats (the first one
-immediately), opens Assignments, and reports task status. If the first session message has takes_reports set, the
-worker sends everything over the Reports stream.
+immediately), opens Assignments, and reports task status. It sends its reports over the Reports stream.
 
 The worker handles these errors in the same way for all calls:
 - UNAVAILABLE: there is no leader, or the leader changed. Retry on any manager, with a new session.

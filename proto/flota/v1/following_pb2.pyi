@@ -616,7 +616,7 @@ class FollowStackRequest(_message.Message):
     ENV_FILE_VALUES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     env_file_values: Global___EnvFileValues.ValueType
-    """Unspecified = unchanged, or ALL for a new stack. Feature level 7."""
+    """Unspecified = unchanged, or ALL for a new stack."""
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
     def __init__(

@@ -109,7 +109,7 @@ class HeldImage(_message.Message):
 
     @_builtins.property
     def pull_receipts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """A hash of the name and login of each recent pull (image_ownership.py). Workers before 0.7.0 send none."""
+        """A hash of the name and login of each recent pull (image_ownership.py)."""
 
     def __init__(
         self,

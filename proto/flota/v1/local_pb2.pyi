@@ -918,7 +918,7 @@ class BuildImageRequest(_message.Message):
         """
         files_on_request: _builtins.bool
         """The client sends no context after the options. The worker asks for the paths that the build reads. Requires
-        `dockerfile_text`, and a worker with AgentStatusResponse.asks_for_build_files.
+        `dockerfile_text`.
         """
         context_key: _builtins.str
         """With files_on_request: the node keeps the contexts' files for the next build that has the same key, and lists
@@ -2386,7 +2386,7 @@ class AgentStatusResponse(_message.Message):
     removed: _builtins.bool
     """The managers report that this node was removed from the cluster."""
     asks_for_build_files: _builtins.bool
-    """The worker supports BuildImageRequest.Options.files_on_request."""
+    """Always set, for clients of 0.10.0: the worker supports BuildImageRequest.Options.files_on_request."""
     round_trip_ms: _builtins.int
     """As in NodeUsage."""
     @_builtins.property

@@ -462,7 +462,7 @@ class PreparedTask(_message.Message):
     checks_early: _builtins.bool
     """Until its first success, the health check is also tried between the scheduled checks."""
     post_start_done: _builtins.bool
-    """The task has post_start hooks, and they have run. Workers before 0.6.0 never set it."""
+    """The task has post_start hooks, and they have run."""
     @_builtins.property
     def healthcheck(self) -> _types_pb2.HealthConfig:
         """The spec's health check, with defaults from the image. An empty test means no health check."""
@@ -545,7 +545,7 @@ class TaskRecord(_message.Message):
 
     @_builtins.property
     def stop(self) -> Global___StopProgress:
-        """With `ending`, once the grace period has begun. Workers before 0.9.0 never set it."""
+        """With `ending`, once the grace period has begun."""
 
     def __init__(
         self,

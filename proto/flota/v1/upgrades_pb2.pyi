@@ -77,7 +77,7 @@ class NodeRelease(_message.Message):
     error: _builtins.str
     """Why the node cannot be upgraded or queried; empty if it can."""
     architecture: _builtins.str
-    """The Debian architecture, such as amd64. Empty if the node's release does not store package files."""
+    """The Debian architecture, such as amd64."""
     unfinished: _builtins.str
     """A description of dpkg's state if it is not a complete installation of the running release; empty otherwise."""
     @_builtins.property

@@ -514,10 +514,12 @@ async def test_only_the_helper_for_windows_shares_gets_a_credentials_file(
     assert (" user,credentials=" if is_split else " user,pass=x ") in files[-1]
 
 
-async def test_a_new_record_has_only_the_fields_of_the_first_release(calls):
+async def test_a_record_without_the_fields_of_copies_opens(calls):
     await create(calls, "data")
-    record = json.loads((calls.volumes.directory / "data/volume.json").read_text())
-    assert record.keys() == {"name", "created", "labels", "options"}
+    volume, path = calls.volumes.get("data"), calls.volumes.directory / "data/volume.json"
+    record = json.loads(path.read_text())
+    path.write_text(json.dumps({key: record[key] for key in ("name", "created", "labels", "options")}))
+    assert calls.volumes.get("data") == volume
 
 
 async def test_a_directory_without_a_record_is_no_volume(calls):
