@@ -128,9 +128,9 @@ def test_unknown_fields_are_ignored_and_preserved(document: Document, tmp_path: 
     assert json.loads(file.read_text())["installedBy"] == {"release": "9.9"}
 
 
-def test_no_version_fields_are_written_that_the_first_release_would_refuse(document: Document, tmp_path: Path) -> None:
+def test_the_first_version_of_a_format_is_not_written(document: Document, tmp_path: Path) -> None:
     assert "release" not in json.loads((tmp_path / document.file).read_text())
-    assert ("version" in json.loads((tmp_path / document.file).read_text())) == (document.file == "index.json")
+    assert "version" not in json.loads((tmp_path / document.file).read_text())
 
 
 def test_a_newer_version_is_refused_and_left_alone(document: Document, tmp_path: Path) -> None:
