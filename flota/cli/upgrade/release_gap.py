@@ -52,7 +52,7 @@ def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> 
         at_once += ["Then install the package on every node, workers first:", f"  {_install(version, packaged)}"]
     if by_hand:
         rolling += [
-            f"flota upgrade skips {by_hand}, where no package installed flota. Install {OLDEST_RELEASE} there, "
+            f"This command skips {by_hand}, where no package is installed. Install {OLDEST_RELEASE} there, "
             "one node at a time, workers first:",
             *_install_by_hand(OLDEST_COMMIT),
             f"Ten minutes after the last manager, install {version} in the same way.",

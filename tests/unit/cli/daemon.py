@@ -360,7 +360,7 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
         self.mishaps: list[FlotaError] = []
         # Called on every BeginUpgrade request.
         self.told: Callable[[], None] = lambda: None
-        # Node architectures by hostname. The architecture is empty for a release that does not store packages.
+        # Node architectures by hostname.
         self.architectures: dict[str, str] = {}
         # The stored packages by node ID, and a log of the package transfers.
         self.kept: dict[str, list[Package]] = {}
