@@ -76,7 +76,10 @@ def test_a_package_for_another_architecture_is_complete_and_reproducible(index: 
         f"{python}-aarch64-linux-gnu.so" for python in PYTHONS
     ]
     for name in (
-        *(f"{site}/flota/{name}" for name in ("worker/upgrade.sh", "flota/model/ids.py", "cli/packaging/uv.lock")),
+        *(
+            f"{site}/flota/{name}"
+            for name in ("worker/upgrade.sh", "model/ids.py", "v1/specs.proto", "cli/packaging/uv.lock")
+        ),
         "usr/lib/systemd/system/flota.service",
         "usr/share/man/man1/flota-node-add.1.gz",
         "usr/share/doc/flota/copyright",
