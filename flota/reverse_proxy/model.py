@@ -41,6 +41,11 @@ _LOCKED_USER = "nobody:$5$nobody$0000000000000000000000000000000000000000000"
 _CHALLENGE = re.compile(rb"(/[\w./=-]+) ([\w.=-]+)\s*")
 # The fields of a route that need no rules in its backend.
 _SIMPLE_FIELDS = frozenset({"host", "path", "port", "protocol", "plain", "resolution"})
+_STEPS_THAT_ADMIT_ALL = ("compress", "headers", "cors", "rewrite", "strip")
+# The purposes of a route's further backends, which have the same rules and tasks as its own.
+# GRPC: only gRPC calls may use HTTP/2 to tasks with TLS, because it has no protocol upgrades, for example.
+# UPLOADS: a route that refuses requests takes some uploads directly, and must not cancel them (frontends.py).
+GRPC, UPLOADS = "-grpc", "-uploads"
 
 
 @dataclass(frozen=True)
@@ -66,9 +71,8 @@ class Target:
     other_ports: Mapping[str, int] = field(default_factory=dict)
     # Whether requests wait for a task, because a planned change has left the service without one.
     is_held: bool = False
-    # A route to tasks with TLS has a second target for its gRPC calls, because only those may use HTTP/2: it has no
-    # protocol upgrades, for example. HAProxy cannot choose the version for each request.
-    is_grpc: bool = False
+    # GRPC or UPLOADS for a route's further targets. HAProxy cannot choose a backend's options for each request.
+    purpose: str = ""
 
     @cached_property
     def place(self) -> str:
@@ -78,7 +82,7 @@ class Target:
     @cached_property
     def backend(self) -> str:
         """The name of the route's HAProxy backend."""
-        return self.spare or self.route_id + ("-grpc" if self.is_grpc else "")
+        return self.spare or self.route_id + self.purpose
 
     @cached_property
     def route_id(self) -> str:
@@ -93,6 +97,15 @@ class Target:
             return False
         is_web = route.protocol not in BY_SERVER_NAME and self.service_id != DASHBOARD
         return is_web and _SIMPLE_FIELDS.issuperset(field.name for field, _ in route.ListFields())
+
+    @property
+    def refuses_requests(self) -> bool:
+        """Whether the rules of this HTTP route may answer a request in place of a task."""
+        route, resolution = self.route, resolution_of(self.route)
+        if route.protocol in BY_SERVER_NAME or route.auth_only or self.service_id == DASHBOARD:
+            return False
+        has_guard = any(step.WhichOneof("kind") not in _STEPS_THAT_ADMIT_ALL for step in resolution.steps)
+        return has_guard or bool(resolution.closed) or route.maintenance
 
     @property
     def endpoints(self) -> set[Endpoint]:
@@ -206,8 +219,8 @@ class Model:
             )
             for route in service.routes
         ]
-        with_tls = [target for target in targets if target.route.protocol == HttpRoute.PROTOCOL_HTTPS]
-        return targets + [replace(target, is_grpc=True) for target in with_tls]
+        for_grpc = [replace(one, purpose=GRPC) for one in targets if one.route.protocol == HttpRoute.PROTOCOL_HTTPS]
+        return targets + for_grpc + [replace(one, purpose=UPLOADS) for one in targets if one.refuses_requests]
 
     def _other_ports(self, service: NetworkService, route: HttpRoute) -> dict[str, int]:
         peers = self._peers.get((service.network_id, service.service_id), {})

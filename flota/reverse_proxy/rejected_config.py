@@ -94,4 +94,4 @@ def _placeholders(route: HttpRoute) -> list[HttpRoute]:
 
 
 def _with_placeholder(target: Target, route: HttpRoute) -> Target:
-    return Target(target.service, route, {}, target.service_id, spare=target.spare, is_grpc=target.is_grpc)
+    return Target(target.service, route, {}, target.service_id, spare=target.spare, purpose=target.purpose)
