@@ -176,8 +176,11 @@ end
 
 core.register_action("auth", { "http-req" }, function(txn, key)
     local settings, sent = SETTINGS[key], txn.http:req_get_headers()
-    local socket, status, headers = ask(question(txn, settings, sent))
+    local request = question(txn, settings, sent)
+    txn:set_var("txn.is_waiting", true)
+    local socket, status, headers = ask(request)
     local reply = status and status >= 300 and refusal(txn, socket, settings, sent, status, headers)
+    txn:unset_var("txn.is_waiting")
     socket:close()
     if reply then
         txn:done(reply)

@@ -28,6 +28,7 @@ _COMPRESSED = (
     "application/rss+xml application/atom+xml application/wasm image/svg+xml"
 )
 _GET = "{ method GET }"
+_ABANDON = "lua.abandon if { var(txn.is_waiting) -m found }"
 # Buffer sizes in bytes. _AUTH_BYTES is reserved for headers from an authentication service, such as tokens.
 # _HEADER_OVERHEAD is added for each header that a rule sets.
 _AUTH_BYTES, _HEADER_OVERHEAD = 8192, 16
@@ -139,6 +140,7 @@ class Steps:
             yield "track-sc1 var(txn.said),digest(sha256),hex table admitted"
             yield "set-var(txn.password) sc_get_gpt0(1)"
         yield f"lua.password {key} {self._files.settings('passwords', route)} unless {correct} || {wrong}"
+        yield _ABANDON
         if remembers:
             yield from (f"sc-set-gpt0(1) 1 if {correct}", f"sc-set-gpt0(1) 2 if {wrong}")
         challenge = self._files.text(f'Basic realm="{step.realm.replace(chr(34), "") or "flota"}"')
@@ -172,6 +174,7 @@ class Steps:
         # HAProxy continues after an error in a script, so the script must admit the request explicitly.
         yield "unset-var(txn.admitted)"
         yield f"lua.auth {self._files.settings('auth', settings)}"
+        yield _ABANDON
         yield "deny deny_status 503 unless { var(txn.admitted) -m found }"
 
     def _rate(self, index: int, step: RouteStep.Rate) -> Iterator[str]:

@@ -18,8 +18,10 @@ core.register_action("password", { "http-req" }, function(txn, users, route)
     local fields = { settings.service[1], route, txn.f:src() or "-", hash[1], txn.c:hex(password) or "" }
     local socket = core.tcp()
     socket:settimeout(TIMEOUT)
+    txn:set_var("txn.is_waiting", true)
     local sent = socket:connect(settings.checker[1]) and socket:send(table.concat(fields, " ") .. "\n")
     local verdict = sent and VERDICTS[socket:receive("*l") or ""]
+    txn:unset_var("txn.is_waiting")
     socket:close()
     if verdict then
         txn:set_var("txn.password", verdict)

@@ -29,9 +29,8 @@ class Stalling(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         with suppress(OSError):
             while line := self.rfile.readline():
-                while self.rfile.readline().strip():
-                    pass
-                if b" / " not in line:
+                headers = list(iter(lambda: self.rfile.readline().strip(), b""))
+                if b" / " not in line or b"x-forwarded-uri: /hang" in headers:
                     return self._stall(begins_answer=b"/events" in line)
                 self.wfile.write(b"HTTP/1.1 200 -\r\nContent-Length: 0\r\n\r\n")
         return None
@@ -137,6 +136,22 @@ def cancel_during_auth(front: ReverseProxy, task: int, times: int) -> None:
             assert Stalling.seen.get(timeout=20) == "closed"
         client.begin("GET", "b.test/")
         assert client.status() == 200
+
+
+def test_requests_cancelled_during_auth_count_as_waiting(front: ReverseProxy, task: int) -> None:
+    hung, slow, down = "hung.test", "slow.test", "down.test"
+    routes = [f"{host},auth=http://login:{1 if host == down else task}/" for host in (hung, slow, down)]
+    front.serve(state := state_of([service("app", *routes, port=task), service("login", "login.test", port=task)]))
+    assert {front.ask(host).status for host in 10 * [hung, slow]} == {200}
+    rates = FailureRates()
+    for now in range(0, 70, 10):
+        found = rates.read(1, *front.run(read_counters(front.proxy.directory / "admin")), state.targets, now)
+        for host in 3 * [hung, slow]:
+            give_up(front, f"{host}/hang", "GET", "reset")
+        assert [front.ask(host).status for host in (slow, down, down, down)] == [200, 503, 503, 503]
+    causes = {target.place: cause for target, cause in found}
+    assert causes.keys() == {hung, down}
+    assert ("given up" in causes[hung], "5xx" in causes[down]) == (True, True)
 
 
 def test_a_request_that_the_proxy_answers_itself_ends_with_its_client(front: ReverseProxy, task: int) -> None:
