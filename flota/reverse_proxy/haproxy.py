@@ -8,7 +8,6 @@ otherwise. A process is also replaced after an update of HAProxy or its librarie
 
 import asyncio
 import copy
-import fcntl
 import grp
 import json
 import os
@@ -20,7 +19,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import closing, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -36,6 +35,7 @@ from flota.reverse_proxy.access_log import AccessLog
 from flota.reverse_proxy.admin import HAProxyError, ask, process_id, run_command
 from flota.reverse_proxy.configuration import Configuration
 from flota.reverse_proxy.draining_process import ReplacedProcess
+from flota.reverse_proxy.error_output import ErrorOutput
 from flota.reverse_proxy.files import TRANSIENT, checker_socket
 from flota.reverse_proxy.runtime_updates import Command, additions, run_all
 from flota.reverse_proxy.servers import Maps, Servers
@@ -56,8 +56,8 @@ _REPLACED_OOM_SCORE = 900
 # This path appears in the password checker's command line, so that a restarted worker can find the process.
 _CHECKER = "password-checker"
 _LOG_PIPE = "log-pipe"
-# Bytes that are kept of a process's stderr. HAProxy prints a line for each request that is cancelled during a script.
-_OUTPUT_SIZE = 256 << 10
+# The characters of a crashed process's output that are logged: enough for HAProxy's call trace.
+_LOGGED_OUTPUT = 4000
 
 # Runs a function on a thread in the ingress network's namespace.
 Inside = Callable[[Callable[[], "subprocess.Popen[bytes]"]], Awaitable["subprocess.Popen[bytes]"]]
@@ -107,6 +107,8 @@ class Proxy:
         self._next_update_check = 0.0
         # The version of the binary that timed out at startup, and the time of the next attempt.
         self._hung_program, self._hung_until = "", 0.0
+        # The stderr of the newest process, unless an earlier worker started it.
+        self._output: ErrorOutput | None = None
         self._checker: subprocess.Popen[bytes] | AdoptedProcess | None = None
 
     @property
@@ -169,6 +171,7 @@ class Proxy:
         After an error, the next call starts a new process. If a new process fails to start, the running ones still get
         the task changes.
         """
+        self._check_output()
         await self._reconcile_checker(wanted.checks_passwords)
         await self._use_updated_program()
         await self._keep_log_writer(wanted)
@@ -190,6 +193,19 @@ class Proxy:
         self._current = wanted
         self._save_state(wanted)
         await self._keep_log_writer(wanted)
+
+    def _check_output(self) -> None:
+        """Log the last output of a process that has ended by itself, or keep room for that."""
+        if self._current is not None and (status := self._processes[-1].poll()) is not None:
+            output = self._output.text()[-_LOGGED_OUTPUT:] if self._output else ""
+            _log.error("haproxy has ended unexpectedly", pid=self.pid, status=status or None, output=output)
+        elif self._output:
+            self._output.make_room()
+
+    def _keep_output(self, output: ErrorOutput | None) -> None:
+        if self._output:
+            self._output.file.close()
+        self._output = output
 
     async def _keep_log_writer(self, wanted: Configuration) -> None:
         if wanted.writes_log and self.alive:
@@ -309,6 +325,7 @@ class Proxy:
     async def end(self) -> None:
         """Stop all processes gracefully: they accept no new connections, and exit after their last one."""
         self._current = None
+        self._keep_output(None)
         for replaced in self._replaced:
             replaced.close()
         self._replaced.clear()
@@ -387,8 +404,10 @@ class Proxy:
         # Each process gets its own admin socket. With the same name, both processes would listen on one socket.
         admin = self.directory / f"admin{self._next}"
         version = file_versions.version(program)
-        with _bounded_file() as output:
-            process = await self._inside(lambda: _run(command, output, log, self._next))
+        output = ErrorOutput()
+        with ExitStack() as on_failure:
+            on_failure.enter_context(output.file)
+            process = await self._inside(lambda: _run(command, output.file, log, self._next))
             self._processes.append(process)
             try:
                 async with asyncio.timeout(_LIMIT):
@@ -401,6 +420,8 @@ class Proxy:
                 if isinstance(error, TimeoutError):
                     raise HAProxyError("haproxy did not answer in time after its start") from None
                 raise
+            on_failure.pop_all()
+        self._keep_output(output)
         (link := self.directory / "newest").unlink(missing_ok=True)
         link.symlink_to(admin.name)
         link.rename(self._admin)
@@ -508,14 +529,6 @@ def _start_order(pid: int) -> tuple[int, int]:
     return 0, pid
 
 
-def _bounded_file() -> BinaryIO:
-    """Return a file in memory that refuses writes beyond _OUTPUT_SIZE, also while no worker runs."""
-    descriptor = os.memfd_create("haproxy-stderr", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    os.ftruncate(descriptor, _OUTPUT_SIZE)
-    fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
-    return open(descriptor, "r+b", buffering=0)
-
-
 def _run(command: list[str], output: BinaryIO, log: BinaryIO | None, name: str) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(
         within(PROXY, command), stdin=subprocess.DEVNULL, stdout=log or subprocess.DEVNULL, stderr=output,
@@ -523,12 +536,12 @@ def _run(command: list[str], output: BinaryIO, log: BinaryIO | None, name: str) 
     )  # fmt: skip
 
 
-def _why_ended(program: str, status: int, output: BinaryIO) -> str:
+def _why_ended(program: str, status: int, output: ErrorOutput) -> str:
     if status == -signal.SIGKILL:
         return PROXY.explain_kill(program)
     if status < 0:
         return f"{program} crashed ({signal.strsignal(-status)}): apt-get install --reinstall haproxy"
-    return _first_alert(os.pread(output.fileno(), output.tell(), 0).decode(errors="replace"))
+    return _first_alert(output.text())
 
 
 def _first_alert(output: str) -> str:

@@ -1,6 +1,8 @@
 """Clients that leave a real HAProxy on loopback before the answer: what the task, the alarm and a canary learn."""
 
+import os
 import queue
+import signal
 import socketserver
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -8,10 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
-from flota.reverse_proxy import admin, capacity
-from flota.reverse_proxy import haproxy as proxy_process
+from flota.reverse_proxy import admin, capacity, error_output
 from flota.reverse_proxy.failing_routes import FailureRates, read_counters
+from flota.reverse_proxy.model import State
 from flota.reverse_proxy.traffic import Traffic, counters
 from tests.cluster.reverse_proxy import http2
 from tests.cluster.reverse_proxy.loopback import ReverseProxy, service, serving, state_of
@@ -123,10 +126,14 @@ def test_leaving_before_the_answer_is_an_error_in_proportion_to_all_requests(
     assert polls or counted.baseline.requests == len(WAYS)
 
 
+def state_with_auth(task: int) -> State:
+    routes = f"a.test,auth=http://login:{task}/hang", f"b.test,auth=http://login:{task}/"
+    return state_of([service("app", *routes, port=task), service("login", "login.test", port=task)])
+
+
 def cancel_during_auth(front: ReverseProxy, task: int, times: int) -> None:
     """Cancel requests while the auth service hangs. Each must end its request to that service."""
-    routes = f"a.test,auth=http://login:{task}/hang", f"b.test,auth=http://login:{task}/"
-    front.serve(state_of([service("app", *routes, port=task), service("login", "login.test", port=task)]))
+    front.serve(state_with_auth(task))
     with http2.connected(front) as client:
         for _ in range(times):
             client.begin("GET", "a.test/")
@@ -167,9 +174,21 @@ def test_a_request_that_the_proxy_answers_itself_ends_with_its_client(front: Rev
         wait_until(lambda: "fe=door" not in front.run(admin.ask(socket, "show sess")), "all streams have ended")
 
 
-def test_cancelled_requests_cannot_make_the_output_grow(front: ReverseProxy, task: int, monkeypatch) -> None:
-    monkeypatch.setattr(proxy_process, "_OUTPUT_SIZE", 1024)
+def test_cancelled_requests_neither_grow_the_output_nor_hide_a_crash(
+    front: ReverseProxy, task: int, monkeypatch
+) -> None:
+    monkeypatch.setattr(error_output, "_SIZE", 1024)
     cancel_during_auth(front, task, 20)
     output = Path(f"/proc/{front.proxy.pid}/fd/2").read_bytes()
     assert b"Lua function 'auth'" in output
     assert len(output) == 1024
+    with capture_logs() as logs:
+        front.serve(state := state_with_auth(task))
+        assert not logs
+        # This signal makes HAProxy print the state of its servers.
+        os.kill(front.proxy.pid, signal.SIGHUP)
+        wait_until(lambda: b"SIGHUP" in Path(f"/proc/{front.proxy.pid}/fd/2").read_bytes(), "HAProxy can print again")
+        os.kill(front.proxy.pid, signal.SIGKILL)
+        wait_until(lambda: not front.proxy.alive, "HAProxy has ended")
+        front.serve(state)
+    assert [(one["status"], "SIGHUP" in one["output"]) for one in logs] == [(-signal.SIGKILL, True)]
