@@ -179,8 +179,8 @@ async def _check_release(channel: grpc.aio.Channel, address: str, limit: float) 
             raise FailedPrecondition(
                 f"nothing was changed: the manager at {address} runs a flota before {OLDEST_RELEASE}, and this release "
                 f"cannot run beside it. Upgrade the swarm first, in a clone on a manager: git checkout {OLDEST_COMMIT} "
-                f"&& tools/flota upgrade --to {OLDEST_RELEASE}. Or install the swarm's release on this machine: "
-                "flota node ls shows it"
+                f"&& tools/flota upgrade --to {OLDEST_RELEASE}. Nodes without the package need pip and flota setup "
+                "instead. Or install the swarm's release on this machine: flota node ls shows it"
             ) from None
         if error.code() != grpc.StatusCode.PERMISSION_DENIED:
             raise error_from(error) from None
