@@ -23,6 +23,8 @@ from flota.integrations.package_files import SOURCES_FILE, VERSION, BadPackage, 
 from flota.model.features import OLDEST_COMMIT, OLDEST_RELEASE
 from flota.v1.upgrades_pb2 import Package
 
+# HAProxy 2.8.0 to 2.8.14 hides cut-off responses, and the proxy's filter cannot help it. Ubuntu's updates are newer.
+_SAFE_HAPROXY = "haproxy (<< 2.8) | haproxy (>= 2.8.15)"
 _DEBIAN = Path(__file__).with_name("debian")
 _FLOTA = Path(__file__).parents[2]
 # A virtual environment. postinst links its files into /usr/lib/flota/VERSION, and flota runs from there.
@@ -107,7 +109,7 @@ def _control(version: str, architecture: str, data: Mapping[str, File | Link]) -
         "size": sum(entry.size for entry in data.values() if isinstance(entry, File)) // 1024,
         "first": PYTHONS[0],
         "interpreters": " | ".join(interpreters),
-        "packages": ", ".join([*installation.PACKAGE_EXTRAS, *installation.needed_packages()]),
+        "packages": ", ".join([*installation.PACKAGE_EXTRAS, _SAFE_HAPROXY, *installation.needed_packages()]),
     }
     control = {"control": File((_DEBIAN / "control").read_text().format(**fields).encode())}
     values = {**fields, "interpreters": " ".join(interpreters)}

@@ -152,3 +152,14 @@ def test_the_order_of_versions() -> None:
         assert (is_newer(newer, older), is_newer(older, newer)) == (True, False), (older, newer)
     assert not is_newer("1.0", "0:1.00-0")
     assert not is_newer("0:1.00-0", "1.0")
+
+
+@pytest.mark.parametrize(
+    ("version", "is_accepted"),
+    [("2.6.12-1+deb12u2", True), ("2.8.5-1ubuntu3", False), ("2.8.16-0ubuntu0.24.04.3", True), ("3.0.11-1", True)],
+)
+def test_the_package_refuses_a_haproxy_that_hides_cut_off_responses(version: str, is_accepted: bool) -> None:
+    control = _control("1", "amd64", {})["control"].content.decode()
+    alternatives = re.findall(r"haproxy \((\S+) (\S+)\)", control)
+    statuses = [subprocess.run(["dpkg", "--compare-versions", version, *one]).returncode for one in alternatives]
+    assert (0 in statuses) == is_accepted
