@@ -169,6 +169,7 @@ def test_lint_flags_a_spec_that_managers_refuse(names: str, is_flagged: bool, tm
     [("a: [" + "1," * 60_000 + "]", "at most 60,000 keys"), ("a: " + "[" * 70, "60 levels"), ("a: ]", "not a valid")],
     ids=["large", "deep", "invalid"],
 )
+@pytest.mark.slow
 def test_a_sops_file_past_a_limit_is_told_the_limit(text: str, refusal: str) -> None:
     with pytest.raises(ValueError, match=refusal):
         sops.decrypted(f"mac: ENC[AES256_GCM,\n{text}".encode(), "s.yaml", b"key")
