@@ -14,8 +14,10 @@ from flota.stacks.model import Stack
 
 # A label, because a service that extends a marked one inherits it.
 _MARK = "flota-reached-by-variables"
-_ALTERNATIVE = re.compile(r"\$\{(\w+):?\+")
-_ASSIGNMENT = re.compile(r"^(?:export )?(\w+)=(.*)", re.MULTILINE)
+# Not `$${NAME:+text}`, which is for the container's shell.
+_ALTERNATIVE = re.compile(r"(?<![^$\\]\$)\$\{(\w+):?\+")
+# The forms that dotenv.py reads.
+_ASSIGNMENT = re.compile(r"^[^\S\n]*(?:export[ \t]+)?(\w+)[ \t]*[=:](.*)", re.MULTILINE)
 
 
 class VariableUses:
@@ -54,18 +56,22 @@ class VariableUses:
         }
 
 
-def marking(variables: Collection[str]) -> Callable[[Map], None]:
-    """Return a hook that marks each service that uses one of `variables`, and removes the keys that use them."""
+def marking(variables: Collection[str], unset: Collection[str]) -> Callable[[Map], None]:
+    """Return a hook that marks each service that uses one of `variables`, and removes the keys that use them.
 
-    def is_reached(value: object) -> bool:
-        return any(not variables_in(text).isdisjoint(variables) for text in _texts(value))
+    A placeholder is valid in the environment, so only the variables that stay `unset` count there.
+    """
+
+    def is_reached(key: str, value: object) -> bool:
+        names = unset if key == "environment" else variables
+        return any(not variables_in(text).isdisjoint(names) for text in _texts(value))
 
     def mark(tree: Map) -> None:
         services = tree.get("services")
         for service in services.values() if isinstance(services, Map) else ():
             if not isinstance(service, Map):
                 continue
-            keys = [key for key in service if key != "environment" and is_reached(service[key])]
+            keys = [key for key in service if is_reached(key, service[key])]
             for key in keys:
                 service.drop(key)
             if keys:

@@ -144,7 +144,7 @@ def _load_accepted(request: ReadCommitRequest, checkout: Checkout, output: Build
     new = {name: value for name, value in _variables(request, output, {}).items() if name not in accepted}
     uses = VariableUses(texts)
     placeholders = uses.placeholders(new)
-    for prepare in (None, marking(uses.derived_from(new))):
+    for prepare in (None, marking(uses.derived_from(new), uses.derived_from(new.keys() - placeholders))):
         with suppress(ComposeError, ClientError, GitError):
             stack = _load(earlier, checkout, output, ReadCommitResponse(), placeholders, prepare)
             remove_marked(stack)
@@ -226,7 +226,7 @@ def _load(
             encrypted.add(os.path.basename(path))
             output.hide_values(plain)
         if texts is not None:
-            texts.append(plain.decode(errors="replace"))
+            texts.append(decoded(plain, "replace"))
         return plain
 
     def public(text: str) -> str:

@@ -193,6 +193,18 @@ def test_a_large_file_need_not_fit_into_memory(read, tmp_path, monkeypatch):
     assert (tmp_path / "folder/files/large").stat().st_size == 48 << 20
 
 
+@pytest.mark.parametrize(
+    ("use", "untouched"),
+    [("$${PW:+yes}", {"shop_proxy", "shop_web"}), ("${PW:+yes}", {"shop_proxy"})],
+    ids=["for the shell", "for Compose"],
+)
+def test_an_alternative_of_a_required_password_does_not_reach_other_services(read, use, untouched):
+    main = "include: [web.yml]\nservices: {proxy: {image: busybox}}"
+    files = {"compose.yml": main, "web.yml": WEB % f"environment: {{PW: '${{PW:?}}', AUTH: '{use}'}}"}
+    answer = read(files, secret=b"PW=a", accepted=b"")
+    assert {name for name, effect in answer.effects.services.items() if not effect.paths} == untouched
+
+
 def test_the_effects_of_an_operators_variables_leave_out_values_of_the_environment(read):
     files = {"compose.yml": WEB % "user: $WHO, working_dir: $DIR, environment: [PASSWORD]"}
     answer = read(files, secret=b"WHO=root\nDIR=/a\nPASSWORD=new", accepted=b"WHO=app\nDIR=/a\nPASSWORD=old")
@@ -210,7 +222,10 @@ def test_an_operators_required_port_reaches_only_its_service(read, files):
     assert {name: list(effect.paths) for name, effect in answer.effects.services.items()} == {"shop_proxy": []}
 
 
-@pytest.mark.parametrize("dotenv", ["M=${DIR:+/etc:}", "D=$DIR\nM=${D:+/etc:}"])
+ASSIGNMENTS = ["D=$DIR", "D = $DIR", "D: $DIR", "  D=$DIR", "export  D=$DIR", "\ufeffD=$DIR"]
+
+
+@pytest.mark.parametrize("dotenv", ["M=${DIR:+/etc:}", *(line + "\nM=${D:+/etc:}" for line in ASSIGNMENTS)])
 def test_a_placeholder_does_not_hide_the_effect_of_an_alternative(read, dotenv):
     files = {"compose.yml": WEB % "environment: {A: '${WORD:?}'}, volumes: ['${M}/srv']", ".env": dotenv}
     answer = read(files, secret=b"WORD=a\nDIR=a", accepted=b"")
