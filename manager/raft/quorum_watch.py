@@ -268,6 +268,6 @@ class QuorumWatch:
     def _describe(self, status: MemberStatus) -> str:
         problem = f", its disk refuses: {status.disk_problem}" if status.disk_problem else ""
         problem += ", its history differs" if status.diverged else ""
-        if status.node_id in self._transport.servicer.too_old:
+        if self._transport.is_too_old(status.node_id):
             problem += f", refused because its flota is before {OLDEST_RELEASE}"
         return f"{self.name_of(status.node_id)} ({status.address}{problem})"

@@ -311,6 +311,10 @@ class RaftTransport:
                 if self._tasks is not None:
                     peer.task = self._tasks.create_task(peer.run())
 
+    def is_too_old(self, node_id: str) -> bool:
+        """Whether that manager's last stream was refused for its release."""
+        return node_id in self.servicer.too_old
+
     def reachable(self, raft_id: int) -> bool:
         """Whether there is a stream to this member."""
         peer = self._peers.get(raft_id)

@@ -169,6 +169,9 @@ class Wire:
     def set_peers(self, members: Iterable[Member]) -> None:
         self._peers = {member.raft_id: member.address for member in members if member.address != self.name}
 
+    def is_too_old(self, node_id: str) -> bool:
+        return False
+
     def reachable(self, raft_id: int) -> bool:
         name = self._peers.get(raft_id)
         return name is not None and self.world.connected(self.name, name)

@@ -119,6 +119,9 @@ class Peers(RaftTransport):
     def lose(self, *ids):
         self.down_since |= dict.fromkeys(ids, now())
 
+    def is_too_old(self, node_id):
+        return False
+
     def reachable(self, id):
         return id not in self.down_since
 

@@ -33,6 +33,9 @@ class Group:
     def monotonic(self):
         return self.now
 
+    def is_too_old(self, node_id):
+        return False
+
     def reachable(self, id):
         return id in self.connected
 
