@@ -37,7 +37,7 @@ class Pattern:
         options.log_errors, options.never_capture = False, not is_translated
         options.literal, options.case_sensitive = literal, not ignore_case
         try:
-            self._compiled = re2.compile(_subject(text), options)
+            self._compiled = re2.compile(_subject(text) if is_translated else text.encode(), options)
         except re2.error as error:
             reason = error.args[0]
             raise ValueError(reason.decode(errors="replace") if isinstance(reason, bytes) else reason) from None

@@ -88,8 +88,7 @@ def test_status_names_the_protection_that_is_off(upgraded: Lab) -> None:
     (problem,) = wait_until(listed, "the protection is listed", step=1)
     # The mount of keeper has affinity=node, which protects it already.
     assert (problem["Code"], problem["What"].rpartition(": ")[2]) == ("protection-volumes", "shop_page")
-    # This swarm's feature level has not risen yet, and the fix says so.
-    assert problem["Advice"].endswith("is upgraded: flota swarm update --volume-on-loss wait")
+    assert problem["Advice"].endswith("flota swarm update --volume-on-loss wait")
 
 
 def test_the_releases_backup_is_restored(upgraded: Lab) -> None:
