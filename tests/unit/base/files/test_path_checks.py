@@ -9,7 +9,7 @@ import pytest
 
 from flota.base.files.path_checks import exists, is_dir, is_symlink
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 CHECKS = (exists, is_dir, is_symlink)
 
 
