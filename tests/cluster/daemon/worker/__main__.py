@@ -22,7 +22,8 @@ from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import NotFound, Unavailable
 from flota.rpc.servers import local_server
-from flota.v1 import local_pb2_grpc
+from flota.v1 import containers_pb2_grpc, local_pb2_grpc
+from flota.v1.containers_pb2 import ListBridgesResponse, ListContainersResponse
 from flota.v1.dispatcher_pb2 import EndSessionRequest, HeartbeatRequest, SessionMessage, SessionRequest
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from flota.v1.local_pb2 import (
@@ -36,6 +37,16 @@ from flota.v1.local_pb2 import (
     RemoveImageResponse,
 )
 from flota.v1.process_pb2 import WorkerConfig
+
+
+class Containers(containers_pb2_grpc.ContainersServicer):
+    """The lists that `flota doctor` reads."""
+
+    async def ListBridges(self, request: Any, context: Any) -> ListBridgesResponse:
+        return ListBridgesResponse()
+
+    async def ListContainers(self, request: Any, context: Any) -> ListContainersResponse:
+        return ListContainersResponse()
 
 
 class Agent(local_pb2_grpc.AgentServicer):
@@ -143,6 +154,7 @@ async def live() -> None:
             await asyncio.to_thread(_wait_until_unlocked, Path(config.socket).parents[1])
             server = local_server(Path(config.socket))
             local_pb2_grpc.add_AgentServicer_to_server(agent, server)
+            containers_pb2_grpc.add_ContainersServicer_to_server(Containers(), server)
             await server.start()
         if member is not None:
             member.cancel()
