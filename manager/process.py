@@ -197,7 +197,6 @@ class Manager:
         self._sleeping_services = SleepingServices(self.store, self._clock, self._backups.is_backing_up)
         self._restore_tests = RestoreTests(self._backups, self._dispatcher.registry_auth)
         self._transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
-        self._operations.measure_volumes = self._transfers.measure
         self._operations.check_task = self._transfers.check_task
         self._job_images = JobImages(
             self.store,

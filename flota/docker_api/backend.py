@@ -44,6 +44,8 @@ class Backend:
         self.channel = channel or local_channel(host, [IdempotentCreates()])
         self.cluster = cluster or self.channel
         self.image_warnings = ImageWarnings()
+        # For each stack that Docker's client has begun to deploy: the services that it has sent since.
+        self.deployed_services: dict[str, set[str]] = {}
         self._kept: set[asyncio.Task[None]] = set()
 
     @cached_property

@@ -99,6 +99,11 @@ def parse_all(expressions: Iterable[str]) -> tuple[Constraint, ...]:
     return tuple(parse(expression) for expression in expressions)
 
 
+def names_a_node(expressions: Iterable[str]) -> bool:
+    """Whether the constraints allow only one node, whichever nodes join or are relabelled."""
+    return any(one.key.lower() in ("node.id", "node.hostname") and not one.negated for one in parse_all(expressions))
+
+
 def _same_address(value: str, address: str) -> bool:
     try:
         return ipaddress.ip_address(address) in ipaddress.ip_network(value, strict=False)

@@ -1,17 +1,19 @@
 """Dry run: checks whether all of several changes would be accepted, before the first one is made."""
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from flota.manager.control.base import ControlBase, spec_of
-from flota.manager.control.services import findings_of, update_as_requested
-from flota.manager.findings.change import changes_in
+from flota.manager.control.services import create_as_requested, findings_of, update_as_requested
+from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.services import of_changes
+from flota.manager.homes.placement import lost_writers, shared_volumes
 from flota.manager.operations import Operation, networks, secrets_and_configs, services
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied
+from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, PermissionDenied
 from flota.specs.findings import to_message
 from flota.v1.control_pb2 import CheckChangesRequest, CheckChangesResponse
 
@@ -33,22 +35,43 @@ class Checking(ControlBase):
                 except FlotaError as error:
                     if request.only_asks and isinstance(error, PermissionDenied):
                         return CheckChangesResponse(denied=str(error))
-                    kind, name = word.partition("_")[2], _name(call)
-                    named = type(error)(f"{kind} {name}: {error}")
-                    named.reason = error.reason
-                    named.names = {**error.names, "changed_kind": kind, "changed_name": name}
-                    raise named from None
+                    raise _named(error, word.partition("_")[2], _name(call)) from None
                 # Yield, because a stack may be large and this event loop also sends Raft heartbeats. Later iterations
                 # may therefore see concurrent writes.
                 await asyncio.sleep(0)
             if request.only_asks:
                 return CheckChangesResponse()
             changes = changes_in(tx)
+            await _check_data_kept(tx, request, changes)
             if len(changes) == len(request.changes) == 1:
                 findings = await findings_of(tx, op, changes[0], request.changes[0].update_service)
             else:
-                findings = (await of_changes(tx, op, changes)).findings
+                findings = await of_changes(tx, op, changes)
         return CheckChangesResponse(findings=to_message(findings))
+
+
+async def _check_data_kept(tx: Transaction, request: CheckChangesRequest, changes: Sequence[Change]) -> None:
+    """Apply the rules that judge all changes together. Raises FailedPrecondition."""
+    # A rollback is never refused, and a service that replaces one of Docker's stays as it is.
+    if any(one.update_service.rollback or one.create_service.defers_ports for one in request.changes):
+        return
+    declared = {_name(call) for one in request.changes for call in (one.create_service, one.update_service)}
+    of_stack = tx.services.by("stack", request.deployed_stack) if request.deployed_stack else ()
+    lost = lost_writers.undeclared(of_stack, declared)
+    for before, after in changes:
+        if after is None:
+            continue
+        why = lost_writers.refusal(after, lost) if before is None else ""
+        if why := why or shared_volumes.refusal(before, after, tx):
+            raise _named(FailedPrecondition(why), "service", after.spec.annotations.name)
+        await asyncio.sleep(0)
+
+
+def _named(error: FlotaError, kind: str, name: str) -> FlotaError:
+    named = type(error)(f"{kind} {name}: {error}")
+    named.reason = error.reason
+    named.names = {**error.names, "changed_kind": kind, "changed_name": name}
+    return named
 
 
 def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:
@@ -60,7 +83,7 @@ def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:
         case "create_config":
             secrets_and_configs.create_file(tx, op, secrets_and_configs.CONFIG, spec_of("config", call), head_only=True)
         case "create_service":
-            services.create_service(tx, op, spec_of("service", call), may_defer_ports=call.defers_ports)
+            create_as_requested(tx, op, call, spec_of("service", call))
         case "update_service":
             update_as_requested(tx, op, call)
         case _:

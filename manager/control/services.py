@@ -6,8 +6,10 @@ from typing import Any
 from flota.manager.access.permissions import may_change, stack_of
 from flota.manager.access.redaction import shown_service
 from flota.manager.control.base import ControlBase, spec_of
+from flota.manager.controllers.stacks.lock import clients_lock
 from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.services import of_changes
+from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation, runs, services
 from flota.manager.operations.git_sync import note_service_rollback
 from flota.manager.operations.lookup import candidates, find, matching
@@ -71,11 +73,14 @@ class Services(ControlBase):
         Raises InvalidArgument, NotFound (a reference), AlreadyExists (the name, a port), Unsupported.
         """
         spec, id = spec_of("service", request), self._id_for(request)
-        made = await self._operate(
-            lambda tx, op: services.create_service(
-                tx, op, spec, id, request.as_given, may_defer_ports=request.defers_ports
-            )
-        )
+
+        def create(tx: Transaction, op: Operation) -> Service:
+            service = create_as_requested(tx, op, request, spec, id)
+            if not request.defers_ports:
+                _check_not_split(tx)
+            return service
+
+        made = await self._operate(create)
         created = self._store.services.get(id) or made
         findings = await self._findings(Change(None, created))
         return CreateServiceResponse(
@@ -91,6 +96,8 @@ class Services(ControlBase):
 
         def update(tx: Transaction, op: Operation) -> tuple[Service, Service]:
             changed = update_as_requested(tx, op, request)
+            if request.rollback != UpdateServiceRequest.ROLLBACK_PREVIOUS:
+                _check_not_split(tx)
             return next((change.before for change in changes_in(tx) if change.before), changed), changed
 
         before, changed = await self._operate(update)
@@ -171,12 +178,30 @@ async def findings_of(
     tx: Transaction, op: Operation, change: Change, request: UpdateServiceRequest | None
 ) -> list[Finding]:
     """The findings for a request about one service, which they do not name. `tx` contains the change."""
-    findings = [finding.but(service="") for finding in (await of_changes(tx, op, [change])).findings]
+    findings = [finding.but(service="") for finding in await of_changes(tx, op, [change])]
     if change.after is not None and request is not None and request.rollback and not request.rollback_to:
         findings += map(Finding, rollback_warnings(tx, change.after))
     if change.after is not None and request is not None and not request.rollback:
         findings += ignored_login(request.spec, change.after.spec)
     return by_severity(findings)
+
+
+def _check_not_split(tx: Transaction) -> None:
+    """Raise FailedPrecondition if a change in `tx` splits a volume. A large stack has been checked as a whole."""
+    for before, after in changes_in(tx):
+        if after is None or not (why := shared_volumes.refusal(before, after, tx)):
+            continue
+        if clients_lock(tx, stack_of(after.spec.annotations)) is None:
+            raise FailedPrecondition(f"service {after.spec.annotations.name}: {why}")
+
+
+def create_as_requested(
+    tx: Transaction, op: Operation, request: CreateServiceRequest, spec: ServiceSpec, id: str = ""
+) -> Service:
+    """Carry out a CreateService request, whose checked spec is `spec`."""
+    return services.create_service(
+        tx, op, spec, id, request.as_given, replaces_docker=request.defers_ports, deployed=request.deployed_services
+    )
 
 
 def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRequest) -> Service:

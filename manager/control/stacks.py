@@ -123,7 +123,7 @@ class Stacks(ControlBase):
                     tx, op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack)
                 )
             if refusal is None:
-                findings = (await of_deploy(self._store, tx, op, planned)).findings
+                findings = await of_deploy(self._store, tx, op, planned)
             else:
                 findings = by_severity([*planned.warnings, _UNCHECKED])
         plan = planned.plan

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from posixpath import normpath
 
 from flota.manager.findings.change import Change
+from flota.manager.homes.placement import bind_homes
 from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
@@ -141,11 +142,14 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
     remedy = f"to keep the service with its data, constrain it to node.hostname=={hostname}"
     without = f"its tasks go on without the data on {hostname}"
     per_node = {mount.source for mount in forecast.per_node_volumes(spec, {}, tables) if not mount.volume_node_affinity}
+    kept = set() if bind_homes.may_leave(spec) else {home.path for home in bind_homes.homes_of(task, tables)}
     for mount in written_mounts(lasting_volumes(mounts)):
         name = expand(mount.source, task, node)
         volume = lineages.reported(node, name)
         # A node reports a new volume only with its next heartbeat.
         options = mount.volume_driver.options if volume is None else volume.options
+        if expand(options.get("device", ""), task, node) in kept:
+            continue
         if may_be_local(options):
             yield _loss(
                 f"volume {name} does not move: unless {hidden('device', options['device'])} is shared, {without}",
@@ -153,8 +157,7 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
             )
         elif name in per_node and volume is not None and not volume.is_empty:
             yield _loss(f"volume {name} does not move, because it has no single writer: {without}", remedy)
-    for mount in data_binds(mounts):
-        path = expand(mount.source, task, node)
+    for path in sorted({expand(mount.source, task, node) for mount in data_binds(mounts)} - kept):
         yield _loss(f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy)
     for target in _anonymous_targets(task):
         yield _loss(f"the anonymous volume at {target} does not move: {without}", "keep data in a named volume")

@@ -1,17 +1,18 @@
-"""Corrects the plan of a drain, which assumes that every node has the bind sources of the tasks that move."""
+"""Corrects the plan of a drain, which assumes that every node shares the bind sources of the tasks that move."""
 
 import asyncio
 from collections import defaultdict
 
 from flota.manager.eligibility.eligibility import next_task, why_excluded
 from flota.manager.eligibility.nodes import is_available
+from flota.manager.homes.placement import bind_homes
 from flota.manager.homes.preflight.bind_sources import MAX_NODES, CheckTask, ask
 from flota.manager.homes.preflight.forecast import listed
 from flota.manager.store import ReadTables
 from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
 from flota.specs.volumes.writers import required_sources
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Node, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, PlannedTask
 
 
@@ -24,25 +25,29 @@ async def correct(plan: MaintenancePlan, drained: Node, tables: ReadTables, chec
     available = [node for node in tables.nodes if node.id != drained.id and is_available(node)]
     checks = []
     for service in filter(None, map(tables.services.get, moving)):
-        if sources := required_sources(service.spec.task.container.mounts):
-            task = tables.tasks.get(moving[service.id][0].task_id) or next_task(service)
+        task = tables.tasks.get(moving[service.id][0].task_id) or next_task(service)
+        sources = required_sources(service.spec.task.container.mounts)
+        if sources := sources | {home.path for home in bind_homes.homes_of(task, tables)}:
             nodes = [node for node in available if not why_excluded(task, node, tables)]
-            checks.append((moving[service.id], sources, nodes, check))
+            checks.append((moving[service.id], task, sources, nodes, tables, check))
             await asyncio.sleep(0)
     return list(filter(None, await asyncio.gather(*(_correct(*arguments) for arguments in checks))))
 
 
-async def _correct(tasks: list[PlannedTask], sources: set[str], nodes: list[Node], check: CheckTask) -> Finding | None:
+async def _correct(
+    tasks: list[PlannedTask], task: Task, sources: set[str], nodes: list[Node], tables: ReadTables, check: CheckTask
+) -> Finding | None:
     answers = await ask(nodes[:MAX_NODES], sources, check)
+    suitable = [one for one in answers.having if not bind_homes.left_behind(task, one, answers.shared[one.id], tables)]
     paths = ", ".join(sorted(sources))
-    if not answers.having and (unknown := [*answers.silent, *nodes[MAX_NODES:]]):
+    if not suitable and (unknown := [*answers.silent, *nodes[MAX_NODES:]]):
         return Finding(f"could not check the bind source {paths} on {listed(unknown)}")
-    lacking = set(map(node_name, answers.lacking))
+    unsuitable = {node_name(node) for node in (*answers.lacking, *answers.having) if node not in suitable}
     for planned in tasks:
-        if not answers.having:
+        if not suitable:
             planned.outcome = PlannedTask.OUTCOME_NO_ROOM
             planned.target = ""
-            planned.reason = f"no suitable node (none has the bind source {paths})"
-        elif planned.target in lacking:
-            planned.target = min(map(node_name, answers.having))
+            planned.reason = f"no suitable node (none {'shares' if answers.having else 'has'} the bind source {paths})"
+        elif planned.target in unsuitable:
+            planned.target = min(map(node_name, suitable))
     return None

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
 
 from flota.manager.access.permissions import is_admin
 from flota.manager.findings import data, interruptions, placement, secrets, settings, sharing, task_files
@@ -15,15 +14,9 @@ from flota.specs.findings import Finding, Severity, by_severity
 from flota.v1.objects_pb2 import Service
 
 
-class Forecast(NamedTuple):
-    """The findings of a change, the most severe first."""
-
-    findings: list[Finding]
-    # Those about empty volumes that hold a deploy from git until a user promotes it.
-    empty_copies: list[Finding]
-
-
-async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], *, is_deploy: bool = False) -> Forecast:
+async def of_changes(
+    tx: Transaction, op: Operation, changes: Sequence[Change], *, is_deploy: bool = False
+) -> list[Finding]:
     """Check changes that `tx` already contains. A deploy also passes the services that it leaves unchanged."""
     changed = [change for change in changes if not change.is_idle]
     before = {change.name: change.before.spec for change in changes if change.before is not None}
@@ -46,21 +39,13 @@ async def of_changes(tx: Transaction, op: Operation, changes: Sequence[Change], 
         findings += await settings.undeclared_quorums(tx, remaining)
     with checking("whether the tasks find nodes", findings.append):
         findings += await placement.without_node(tx, changed, op.now())
-    empty_copies: list[Finding] = []
-    for spec in (service.spec for service in remaining if service.spec.task.container.mounts):
-        name = spec.annotations.name
-        # A failure of this check holds a deploy from git, as its findings do.
-        with checking(f"whether replicas of {name} get empty volumes", empty_copies.append):
-            async for finding, holds in forecast.empty_copies(spec, before, specs, tx, op.measure_volumes):
-                (empty_copies if holds else findings).append(finding.but(service=name))
-        await asyncio.sleep(0)
     with checking("the bind sources", findings.append):
         # Only admins may add a bind mount, and other users must not learn which paths a node has.
         if op.check_task is not None and is_admin(op.caller_in(tx)):
             findings += await bind_sources.missing(specs, before, tx, op.check_task)
     with checking("the files of running tasks", findings.append):
         findings += await task_files.lost(changed, tx, op.check_task)
-    return Forecast(by_severity([*empty_copies, *findings]), empty_copies)
+    return by_severity(findings)
 
 
 def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_deploy: bool) -> Iterator[str]:
@@ -82,6 +67,5 @@ def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_depl
             yield Finding(swap, Severity.DATA_LOSS, remedy="to keep the data, mount the former volume", key="volumes")
     if after.spec.task.container.mounts:
         yield from forecast.separate_homes(after.spec, specs, tx)
-        yield from forecast.separate_folders(after.spec, specs, tx)
         if is_deploy:
             yield from forecast.missing_external(after.spec, tx)

@@ -11,7 +11,6 @@ from flota.manager.access.audit import Action, Audit
 from flota.manager.access.owners import current_rights
 from flota.manager.clock import Clock
 from flota.manager.homes.preflight.bind_sources import CheckTask
-from flota.manager.homes.preflight.forecast import Measure
 from flota.manager.operations.full_disk import DiskFull, refuse_growth
 from flota.manager.operations.image_pins import Registry, pin_all, resolve
 from flota.manager.operations.reference_locks import Claim, Claims
@@ -49,7 +48,6 @@ class Operations:
     is_disk_full: Callable[[], bool] = lambda: False
     # Whether no reachable node has the image with this id, digest or full name. False while that is uncertain.
     is_image_lost: Callable[[str], bool] = lambda reference: False
-    measure_volumes: Measure | None = None
     check_task: CheckTask | None = None
     # Starts fetching the images of a deploy's scheduled jobs, and returns a function that gives the warnings.
     fetch_job_images: Callable[[Iterable[ServiceSpec], bool], Callable[[], Awaitable[list[str]]]] | None = None
@@ -78,7 +76,7 @@ class Operation:
     def __init__(self, shared: Operations, caller: Caller, claim: Claim) -> None:
         self._shared, self._store, self._caller = shared, shared.store, caller
         self.claim, self.claims, self.rng = claim, shared.claims, shared.rng
-        self.manager_addresses, self.measure_volumes = shared.manager_addresses, shared.measure_volumes
+        self.manager_addresses = shared.manager_addresses
         self.check_task = shared.check_task
         self.is_image_lost = shared.is_image_lost
         self.proofs: Proofs = {}

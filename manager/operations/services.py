@@ -16,6 +16,7 @@ from flota.manager.access.traffic_rights import check_cluster_stays_reachable
 from flota.manager.access.volume_rights import label_new_volumes
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
+from flota.manager.homes.placement import lost_writers, shared_volumes
 from flota.manager.operations import gate_status, runs, update_status
 from flota.manager.operations.admission import check_enforceable, check_known_to_all, check_ports_free
 from flota.manager.operations.backup_targets import require_targets
@@ -44,6 +45,7 @@ from flota.manager.operations.slice_meaning import record_slice_meaning
 from flota.manager.operations.spec_limits import check_size, check_template_work
 from flota.manager.operations.volumes import check_volume_options
 from flota.manager.store import Transaction, tasks_of
+from flota.model import features
 from flota.model.error_reasons import Reason
 from flota.model.generated_names import made_up_name
 from flota.model.networks.port_ranges import port_ranges
@@ -68,6 +70,7 @@ from flota.specs.services.service_tasks import (
     is_outdated,
     is_scheduled,
 )
+from flota.specs.volumes.writers import data_binds
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
@@ -85,7 +88,8 @@ def create_service(
     *,
     goes_back: bool = False,
     has_passed: bool = False,
-    may_defer_ports: bool = False,
+    replaces_docker: bool = False,
+    deployed: Collection[str] = (),
 ) -> Service:
     """Create a service, with a random name if `spec` has none. If `id` exists, this is a retry and nothing changes.
 
@@ -93,7 +97,10 @@ def create_service(
 
     `has_passed`: the spec has run before, so its release command does not run again, and it waits for no job.
 
-    `may_defer_ports`: a stopped service leaves its ports to Docker until its first start, if Docker publishes one.
+    `replaces_docker`: the replicas keep the directories that they had under Docker. A stopped service leaves its ports
+    to Docker until its first start, if Docker publishes one.
+
+    `deployed`: the names of the services that `docker stack deploy` has sent so far.
 
     Raises InvalidArgument, PermissionDenied, NotFound (a reference), AlreadyExists (name, port, route), Unsupported.
     """
@@ -121,7 +128,12 @@ def create_service(
     if is_job(service):
         _begin_run(service, op.now())
     service.restored = has_passed
-    if may_defer_ports and service.spec.stopped:
+    if replaces_docker:
+        del service.shared_volumes[:]
+    if deployed and features.supports(tx.cluster, features.KEPT_DATA):
+        others = lost_writers.undeclared(tx.services.by("stack", stack_of(service.spec.annotations)), deployed)
+        service.undeclared_writers.extend(one.id for one in others if lost_writers.common_storage(service, one))
+    if replaces_docker and service.spec.stopped:
         ports = ingress_ports(service.spec.endpoint.ports)
         service.defers_ports = any(is_published_by_docker(port, tx.nodes) for port in ports)
     if not has_passed:
@@ -190,6 +202,8 @@ def update_service(
     if as_given := _storable(as_given):
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
+    if as_given or origin is Origin.FILES:
+        changed.declared_with[:] = lost_writers.waiting_for(stored, tx)
     runs_again = (
         is_job(changed)
         and not changed.spec.stopped
@@ -197,7 +211,7 @@ def update_service(
     )
     if changed.spec != stored.spec or is_unsuccessful(stored):
         changed = _with_update_status(changed, stored, op.now())
-    elif not as_given and not runs_again and changed.explicit_monitors == stored.explicit_monitors:
+    elif not as_given and not runs_again and _has_same_notes(changed, stored):
         return stored
     elif not update_status.is_under_way(stored):
         # Docker's client would take the result of the previous update for the result of this one.
@@ -209,6 +223,10 @@ def update_service(
         _begin_run(changed, op.now())
     tx.update(changed)
     return changed
+
+
+def _has_same_notes(changed: Service, stored: Service) -> bool:
+    return changed.explicit_monitors == stored.explicit_monitors and changed.declared_with == stored.declared_with
 
 
 def _check_update(tx: Transaction, stored: Service, spec: ServiceSpec, version: Version | None, origin: Origin) -> None:
@@ -612,6 +630,7 @@ def _admit(
     check_ports_free(tx, service.id, spec)
     check_routes_free(tx, service.id, spec)
     record_slice_meaning(tx, service)
+    service.shared_volumes[:] = shared_volumes.after_change(stored, service, tx)
     limit_names(op.caller_in(tx), service, stored)
     limit_images(tx, op.caller_in(tx), service, stored, goes_back=goes_back)
     if not is_admin(op.caller_in(tx)):
@@ -619,12 +638,13 @@ def _admit(
 
 
 def exclusive_names(spec: ServiceSpec) -> set[Hashable]:
-    """Return the spec's routes, ports and named volumes, which another service could claim concurrently."""
+    """Return the spec's routes, ports, named volumes and data paths, which another service could claim concurrently."""
     mounts = spec.task.container.mounts
     return {
         *map(route_key, spec.routes),
         *(port for ports in port_ranges(spec.endpoint) for port in ports.node_ports()),
         *(mount.source for mount in mounts if mount.type == Mount.TYPE_VOLUME and mount.source),
+        *(mount.source for mount in data_binds(mounts)),
     }
 
 

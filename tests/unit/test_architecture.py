@@ -345,7 +345,7 @@ PLACEMENT_QUESTIONS = {
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
     "stacks/build_architectures images/grants controllers/job_images operations/lost_images",
     "which nodes may keep a service's data": "placement/homes placement/common_homes "
-    "placement/bind_homes placement/bind_placement placement/external_volumes preflight/forecast control/one_offs",
+    "placement/bind_homes placement/bind_placement placement/external_volumes control/one_offs",
     "whose firewalls a host-mode port may bypass": "findings/settings",
 }
 

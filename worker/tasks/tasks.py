@@ -9,6 +9,7 @@ import asyncio
 import copy
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from posixpath import normpath
 
 import structlog
 
@@ -19,7 +20,7 @@ from flota.model.networks.listening_ports import (
 )
 from flota.model.task_states import is_sent_as_set_aside, short_name
 from flota.specs.ownership import queue_owner
-from flota.specs.volumes.writers import written_mounts
+from flota.specs.volumes.writers import data_binds, written_mounts
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerHealth, Mount, OnLoss, TaskState, TaskStatus
@@ -269,14 +270,18 @@ class Tasks:
         return self._stopping_writer(task) if writes else None
 
     def _stopping_writer(self, task: Task) -> Controller | None:
-        """Return a stopping task of any service that may still write to a volume that `task` writes to."""
+        """Return a stopping task of any service that may still write to a volume or bind source of `task`."""
         stopping = [other for other in self._controllers.values() if other.ends and other.may_write]
         volumes = self._written_volumes(task) if stopping else set()
         return next((other for other in stopping if volumes & self._written_volumes(other.task)), None)
 
     def _written_volumes(self, task: Task) -> set[str]:
         mounts = as_it_runs(task, self._parts.node).spec.container.mounts if task.spec.container.mounts else ()
-        return {one.source for one in mounts if one.type == Mount.TYPE_VOLUME and one.source and not one.read_only}
+        return {
+            normpath(mount.source)
+            for mount in written_mounts(mounts)
+            if mount.type == Mount.TYPE_VOLUME or data_binds([mount])
+        }
 
     def _make(self, task: Task, known: Remembered | None) -> Controller:
         known = known or Remembered(task)

@@ -60,7 +60,7 @@ def fault(directory: Path) -> str:
     if not is_dir(data):
         return "is missing"
     if known.file_system:
-        is_same = _file_system(data) == known.file_system
+        is_same = file_system_of(data) == known.file_system
         return "" if is_same else f"is not mounted: it was on a file system of type {known.file_system}"
     if (found := _read(data)) is None and _read(directory) is None and has_data(data):
         # The whole directory was copied by a tool that drops extended attributes, such as rsync without -X.
@@ -90,7 +90,7 @@ def advance(directory: Path, is_shared: bool) -> None:
         # Read-only or full storage must not keep a task from starting.
         if known.token:
             return
-        mark = Mark("", mark.generation, _file_system(data) if error.errno == errno.ENOTSUP else "")
+        mark = Mark("", mark.generation, file_system_of(data) if error.errno == errno.ENOTSUP else "")
     with suppress(OSError):
         _record(directory, mark)
 
@@ -148,10 +148,10 @@ def _write(path: Path, mark: Mark, flags: int = 0) -> None:
 def _is_volatile(path: Path) -> bool:
     """Whether the path is on one of the system's own temporary file systems, where data is expected to vanish."""
     devices = {os.stat(one).st_dev for one in _VOLATILE if os.path.isdir(one)}
-    return path.stat().st_dev in devices and _file_system(path) == "tmpfs"
+    return path.stat().st_dev in devices and file_system_of(path) == "tmpfs"
 
 
-def _file_system(path: Path) -> str:
+def file_system_of(path: Path) -> str:
     """The type of the path's file system, from the columns of proc_pid_mountinfo(5); empty if it is not listed."""
     device = path.stat().st_dev
     with open("/proc/self/mountinfo") as lines:

@@ -172,7 +172,7 @@ async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, s
         call = getattr(request.changes.add(), f"create_{step.kind}")
         try:
             if isinstance(step.spec, specs.ServiceSpec):
-                call.defers_ports = step.spec.stopped
+                call.defers_ports = True
             call.spec.CopyFrom(step.spec)
             if isinstance(step.spec, specs.SecretSpec | specs.ConfigSpec):
                 # The leader's trial ignores the data, which may be large or confidential.
@@ -328,7 +328,7 @@ async def _create(session: Session, step: Step) -> None:
         case specs.SecretSpec():
             await session.control.CreateSecret(control.CreateSecretRequest(spec=step.spec))
         case specs.ServiceSpec():
-            request = control.CreateServiceRequest(spec=step.spec, defers_ports=step.spec.stopped)
+            request = control.CreateServiceRequest(spec=step.spec, defers_ports=True)
             await session.control.CreateService(request)
 
 

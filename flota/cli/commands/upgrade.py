@@ -108,6 +108,7 @@ async def upgrade(
     """
     import asyncio
 
+    from flota.cli.upgrade.failovers import warn_of_ended_failovers
     from flota.cli.upgrade.packages import read_files
     from flota.cli.upgrade.protections import print_missing_protections
     from flota.cli.upgrade.run import RealSwarm
@@ -120,6 +121,8 @@ async def upgrade(
     snapshot = await swarm.survey(offers=not packages)
     target = await asyncio.to_thread(choose, snapshot, version, packages, _swarm_flags())
     _refuse_other_builds(snapshot, packages)
+    if target.due and not target.refusal:
+        await warn_of_ended_failovers(session)
     if check:
         _print_check(snapshot, target, form)
         return

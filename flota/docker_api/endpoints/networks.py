@@ -24,6 +24,7 @@ from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork, networks_
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Finding
 from flota.specs.ineffective import clean_overlay
+from flota.specs.ownership import STACK
 from flota.v1.containers_pb2 import CreateBridgeRequest, RemoveBridgeRequest
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,
@@ -71,6 +72,10 @@ async def _used(call: Call) -> set[str]:
 async def ls(call: Call) -> web.StreamResponse:
     """List the networks that match the filters."""
     wanted = call.filters(NETWORKS)
+    for label in wanted.get("label"):
+        # This request begins each `docker stack deploy`.
+        if label.startswith(f"{STACK}="):
+            call.backend.deployed_services[label.partition("=")[2]] = set()
     of_swarm, is_current = await _of_swarm(call)
     used = await _used_anywhere(call, is_current) if "dangling" in wanted else set()
     existing = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]

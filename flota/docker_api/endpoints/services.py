@@ -17,6 +17,7 @@ from flota.specs.docker_api.filters import select
 from flota.specs.docker_api.swarm_filters import SERVICES
 from flota.specs.docker_json import keep_allow_lists, keep_ours
 from flota.specs.ineffective import clean_service
+from flota.specs.ownership import STACK
 from flota.specs.syntax import traefik
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
@@ -111,7 +112,8 @@ async def create(call: Call) -> web.StreamResponse:
     warnings += await rotations.resolve_external(call, spec, ServiceSpec())
     spec.task.container.registry_auth = call.registry_auth()
     as_given = original_spec.remember(given, sharing.declared(call, given, spec, None))
-    made = await call.backend.control.CreateService(CreateServiceRequest(spec=spec, as_given=as_given))
+    request = CreateServiceRequest(spec=spec, as_given=as_given, deployed_services=_note_deployed(call, spec))
+    made = await call.backend.control.CreateService(request)
     warnings += call.backend.image_warnings.take(spec.task.container.image)
     return answer({"ID": made.service.id, "Warnings": [*warnings, *made.warnings] or None}, 201)
 
@@ -145,9 +147,19 @@ async def update(call: Call) -> web.StreamResponse:
         warnings += await _stay_on_default_network(call, request.spec, stored.service)
         warnings += await rotations.resolve_external(call, request.spec, stored.service.spec)
         request.spec.task.container.registry_auth = call.registry_auth()
+        _note_deployed(call, request.spec)
     done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)
     return answer({"Warnings": [*warnings, *done.warnings] or None})
+
+
+def _note_deployed(call: Call, spec: ServiceSpec) -> list[str]:
+    """Add the service to those that a running `docker stack deploy` has sent, and return them all."""
+    sent = call.backend.deployed_services.get(spec.annotations.labels.get(STACK, ""))
+    if sent is None:
+        return []
+    sent.add(spec.annotations.name)
+    return sorted(sent)
 
 
 async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) -> list[str]:

@@ -47,6 +47,12 @@ def data_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
     return [mount for mount in placing_binds(spec_mounts) if not mount.read_only]
 
 
+def data_mounts(spec_mounts: Iterable[Mount]) -> list[Mount]:
+    """Return the mounts in which a task can leave data that another task on its node would find."""
+    written = (one for one in spec_mounts if is_written_storage(one) and one.source not in _NODE_SETTINGS)
+    return [one for one in written if ".Task.ID" not in one.source and ".Task.Name" not in one.source]
+
+
 def placing_binds(spec_mounts: Iterable[Mount]) -> list[Mount]:
     """Return the bind mounts that may restrict placement, because the task writes to them or creates their source."""
     return [
@@ -115,6 +121,14 @@ def bound_device(mount: Mount) -> str:
     return options.get("device", "") if {"bind", "rbind"}.intersection(options.get("o", "").split(",")) else ""
 
 
+def data_device(options: Mapping[str, str]) -> str:
+    """Return the volume's `device` if it is the path of a disk or of a directory that can hold data, else ""."""
+    device = options.get("device", "")
+    is_path = device.startswith("/") and may_be_local(options) and _is_lasting(device)
+    is_disk = options.get("type", "none") not in ("none", "bind", "tmpfs")
+    return device if is_path and (is_disk or _is_storage_path(device)) else ""
+
+
 def is_on_server(options: Mapping[str, str]) -> bool:
     """Whether a volume with these driver options is a network share, whose data outlives the nodes."""
     return bool(options) and options.get("type") != "tmpfs" and not may_be_local(options)
@@ -175,3 +189,11 @@ def awaited_volume(spec: ServiceSpec, swarm: ClusterSpec | None) -> Mount | None
     """Return a volume that prevents replacing a task on another node while the task may still be running."""
     waiting = (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
     return next((mount for mount in written_alone(spec) if on_loss(mount, swarm) in waiting), None)
+
+
+def awaited_bind(spec: ServiceSpec, swarm: ClusterSpec | None) -> Mount | None:
+    """Return a bind mount whose only writer waits for an unreachable node, because nobody has set a time for that."""
+    mounts = spec.task.container.mounts
+    if spec.lost_after.ByteSize() or (swarm is not None and swarm.lost_after.ByteSize()) or any(map(is_leased, mounts)):
+        return None
+    return next((mount for mount in data_binds(mounts) if is_only_writer(spec, mount)), None)

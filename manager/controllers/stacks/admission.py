@@ -20,7 +20,6 @@ from flota.manager.controllers.stacks.order import in_release_order
 from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
 from flota.manager.controllers.stacks.rolled_back import left_by_commit
 from flota.manager.controllers.stacks.supplied_inputs import CommitInputs, InputCheck
-from flota.manager.controllers.stacks.verdict import Observation
 from flota.manager.controllers.stacks.writes import add_proofs
 from flota.manager.findings.change import changes_in
 from flota.manager.findings.services import of_changes
@@ -37,7 +36,7 @@ from flota.rpc.errors import (
     Unavailable,
 )
 from flota.specs.findings import Finding
-from flota.specs.stack_releases import Event, yields_to_commit
+from flota.specs.stack_releases import yields_to_commit
 from flota.stacks import records
 from flota.stacks.changes import add_findings, add_fingerprints, deploy_changes, removal_changes, service_names
 from flota.stacks.difference import Baseline, differing_fields
@@ -128,12 +127,7 @@ class Submission:
             return made
 
         changes = await asyncio.to_thread(work)
-        findings, empty_copies = await of_deploy(self.store, await self._try(planned.state, changes), self.op, planned)
-        if run.unattended and not goes_back:
-            # Nobody reads the warnings of a deploy from git. If a service would start on empty volumes, hold the
-            # release until a user promotes it.
-            run.release.awaits_promotion = bool(empty_copies)
-            run.release.reason = _text("; ".join(empty_copies))
+        findings = await of_deploy(self.store, await self._try(planned.state, changes), self.op, planned)
         if self.since is not None and self.since.rolled_back and not goes_back:
             run.left_rolled_back[:] = await asyncio.to_thread(
                 left_by_commit, planned.plan, self._live_specs(planned), self.since.rolled_back, prunes=given.prune
@@ -211,8 +205,8 @@ class Submission:
             state = state_of(self.store, self.name)
             changes = removal_changes(state, self.options.detach)
             tx = await self._try(state, changes)
-            forecast = await of_changes(tx, self.op, changes_in(tx))
-            await self._accept(run, state, changes, limited(forecast.findings))
+            findings = await of_changes(tx, self.op, changes_in(tx))
+            await self._accept(run, state, changes, limited(findings))
 
     @property
     def _nothing_changed(self) -> str:
@@ -319,8 +313,6 @@ class Submission:
             run.events.add(text=f"That deploy has not renewed its lock for {lease:g} seconds: taking the lock over")
         lock.hold(tx, run, self.op.now())
         queues.take_turn(tx, self.name, self.options.ticket)
-        if run.release.awaits_promotion:
-            release.observe(tx, run, Observation(Event.HOLD, run.release.reason), self.op.now())
         remember_notes(stack, (Finding.from_message(event.finding) for event in run.events))
         if self._explicit_restarts is not None:
             stack.explicit_restarts[:] = self._explicit_restarts

@@ -1,13 +1,15 @@
-"""Refuses a deploy that would orphan the data of a relative bind mount (stacks/orphaned_data.py)."""
+"""Refuses a deploy that would orphan the data of a relative bind mount (stacks/orphaned_data.py), or add a writer."""
 
 import asyncio
 
+from flota.manager.homes.placement import lost_writers
 from flota.manager.store import Store
 from flota.rpc.errors import FailedPrecondition
 from flota.stacks.model import StackState
 from flota.stacks.orphaned_data import orphaned_data
 from flota.stacks.plan import DeployPlan
 from flota.stacks.records import CONVERGED
+from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
 
@@ -27,6 +29,8 @@ async def check_data_kept(store: Store, plan: DeployPlan, state: StackState, *, 
         return not has_run and states == {TaskState.TASK_STATE_REJECTED}
 
     def work() -> list[str]:
+        if not is_rollback:
+            _check_one_writer(plan, state)
         live = {name: service.spec for name, service in state.services.items()}
         after = (live.get(step.name) if step.untouched else step.spec for step in plan.steps)
         wanted = [spec for spec in after if isinstance(spec, ServiceSpec)]
@@ -38,3 +42,15 @@ async def check_data_kept(store: Store, plan: DeployPlan, state: StackState, *, 
         return [one.change for one in found]
 
     return await asyncio.to_thread(work)
+
+
+def _check_one_writer(plan: DeployPlan, state: StackState) -> None:
+    """Raise FailedPrecondition if a new service would write to the storage of one that the files have lost."""
+    steps = [step for step in plan.steps if step.kind == "service"]
+    handled = {step.name for step in steps if step.declared is not None or step.action != "keep"}
+    lost = lost_writers.undeclared(state.services.values(), handled)
+    for step in steps:
+        if step.name in state.services or not isinstance(step.spec, ServiceSpec):
+            continue
+        if why := lost_writers.refusal(Service(spec=step.spec), lost):
+            raise FailedPrecondition(f"service {step.name}: {why}; nothing of stack {plan.stack} was changed")

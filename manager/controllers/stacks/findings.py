@@ -8,7 +8,7 @@ from flota.manager.controllers.stacks.rotations import of_versions
 from flota.manager.controllers.stacks.scheduled_jobs import unexpected_runs
 from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.secrets import withdrawn_certificates
-from flota.manager.findings.services import Forecast, of_changes
+from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation
 from flota.manager.operations.registry_logins import ignored_login
 from flota.manager.store import Store, Transaction
@@ -22,7 +22,7 @@ _MAX_REMEMBERED = 500
 _MAX_FINDINGS = 100
 
 
-async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Planned) -> Forecast:
+async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Planned) -> list[Finding]:
     """Check a plan that has been applied to the trial `tx`."""
     changes = {name: Change(service, service) for name, service in planned.state.services.items()}
     changes |= {change.name: change for change in changes_in(tx)}
@@ -30,10 +30,10 @@ async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Plann
     stack = planned.stack
     shown = set((tx.stacks.by_name(stack.name) or Stack()).shown_notes)
     rotated = [*of_versions(store, tx, planned.plan, planned.state), *withdrawn_certificates(store, tx)]
-    located = map(stack.located, (*forecast.findings, *_of_kept_settings(tx, planned)))
+    located = map(stack.located, (*forecast, *_of_kept_settings(tx, planned)))
     findings = by_severity([*planned.warnings, *rotated, *unexpected_runs(planned), *located, *stack.notes])
     new = [finding for finding in findings if finding.severity > Severity.NOTE or _digest(finding) not in shown]
-    return forecast._replace(findings=limited(new))
+    return limited(new)
 
 
 def _of_kept_settings(tx: Transaction, planned: Planned) -> Iterator[Finding]:

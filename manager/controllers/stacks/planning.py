@@ -16,6 +16,8 @@ from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.rolled_back import polled_images_taken_back
 from flota.manager.controllers.stacks.writes import write
+from flota.manager.findings.change import changes_in
+from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation
 from flota.manager.operations.lost_images import check_images_exist
 from flota.manager.operations.rules import check_network, check_service
@@ -25,7 +27,7 @@ from flota.model.command_lines import shell_words
 from flota.model.stack_records import is_record
 from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.auth.callers import Caller
-from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
 from flota.specs.findings import Finding, Severity
 from flota.specs.rollout.slots import has_failed_for_good
@@ -339,5 +341,10 @@ async def first_refusal(tx: Transaction, op: Operation, changes: Sequence[StackC
             # An object that is in use now may be unused by the time its removal runs.
             if not change.may_fail or isinstance(error, PermissionDenied):
                 return Refusal(change.kind, change.name, error)
+        await asyncio.sleep(0)
+    # This is judged last, because a later service may be the single writer that the replicas follow.
+    for before, after in () if any(change.goes_back for change in changes) else changes_in(tx):
+        if after is not None and (why := shared_volumes.refusal(before, after, tx)):
+            return Refusal("service", after.spec.annotations.name, FailedPrecondition(why))
         await asyncio.sleep(0)
     return None

@@ -1,27 +1,38 @@
 """Keeps the only writer of a bind mount on the node that has its files. Pure.
 
-That node is the bind source's home. flota cannot tell a local directory from shared storage, so a task that has to
-leave its home goes only to a node on which the source exists. tracking/bind_tracker.py stores the homes and asks the
-nodes. See docs/reference/volumes.md.
+That node is the bind source's home. The `device` of a volume counts as a bind source. A task that has to leave its home
+goes only to a node on which the source is shared storage, or which the user has allowed. tracking/bind_tracker.py
+stores the homes and asks the nodes. See docs/reference/volumes.md.
 """
 
 import copy
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from flota.manager.availability import availability, awaits_reboot
 from flota.manager.eligibility.demand import Binding
+from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.model.task_states import is_release, is_replica, is_wanted, template_slot
-from flota.specs.constraints import placement_selects
+from flota.specs.constraints import names_a_node, placement_selects
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand, has_former_slice
 from flota.specs.sort_keys import slot_order
-from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes, placing_binds
+from flota.specs.volumes.copies import is_leased
+from flota.specs.volumes.writers import (
+    data_binds,
+    data_device,
+    is_only_writer,
+    lasting_volumes,
+    on_loss,
+    placing_binds,
+    written_mounts,
+)
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
 
 
 def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
@@ -29,26 +40,43 @@ def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
 
     Some of these homes may not be stored yet.
     """
-    mounts = placing_binds(task.spec.container.mounts)
+    mounts = [*placing_binds(task.spec.container.mounts), *_devices(task, tables)]
     if not mounts or (service := tables.services.get(task.service_id)) is None:
         return []
     paths = dict.fromkeys(expand(one.source, task, None) for one in mounts if is_only_writer(service.spec, one))
     homes = {path: _home(path, task, service, tables) for path in paths}
-    for mount in mounts if has_one_replica(service.spec) else ():
-        if mount.bind_create_source and homes.get(path := expand(mount.source, task, None)) is None:
-            homes[path] = _home_in_stack(path, task, service, tables)
+    for mount in mounts:
+        path = expand(mount.source, task, None)
+        is_created = mount.bind_create_source and has_one_replica(service.spec)
+        if (is_created or path in paths) and homes.get(path) is None:
+            homes[path] = _home_in_stack(path, task, service, tables, is_created=is_created)
     return [home for home in homes.values() if home is not None]
 
 
-def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
-    """Return the path's newest home among the stack's services, including this service under an earlier name.
+def _devices(task: Task, tables: ReadTables) -> Iterator[Mount]:
+    """Yield a bind mount for each written volume whose `device` is a path. A cache or a lease lets the task leave."""
+    for mount in written_mounts(lasting_volumes(task.spec.container.mounts)):
+        options = mount.volume_driver.options or lineages.options_of(expand(mount.source, task, None), tables)
+        if not (device := data_device(options)) or is_leased(mount):
+            continue
+        if on_loss(mount, next((cluster.spec for cluster in tables.clusters), None)) != OnLoss.ON_LOSS_EMPTY:
+            yield Mount(type=Mount.TYPE_BIND, source=device, target=mount.target)
 
-    Sharing the home prevents an empty directory from being created on a second node. That directory would be mistaken
-    for shared storage, and a drain could move the writer there.
+
+def may_have_homes(task: Task, tables: ReadTables) -> bool:
+    """Whether the task has a mount to which this module applies."""
+    return bool(placing_binds(task.spec.container.mounts)) or any(_devices(task, tables))
+
+
+def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables, *, is_created: bool) -> BindHome | None:
+    """Return the path's newest home among the stack's removed services, which include this one under an earlier name.
+
+    If the task would create the path, the existing services count too, so that no second, empty directory appears.
     """
     if not (stack := service.spec.annotations.labels.get(STACK)):
         return None
-    homes = (one for one in tables.bind_homes if one.path == path and one.service.startswith(f"{stack}_"))
+    homes = [one for one in tables.bind_homes if one.path == path and one.service.startswith(f"{stack}_")]
+    homes = [one for one in homes if is_created or tables.services.by_name(one.service) is None]
     allowed = (one for one in homes if (node := tables.nodes.get(one.node_id)) is None or placement_selects(task, node))
     return max(allowed, key=lambda one: one.meta.version.index, default=None)
 
@@ -61,9 +89,10 @@ def _id_of(service_name: str, path: str) -> str:
     return hashlib.sha256(f"{service_name} {path}".encode()).hexdigest()[:25]
 
 
-def paths_of(task: Task) -> set[str]:
+def paths_of(task: Task, tables: ReadTables) -> set[str]:
     """The bind sources in which the task may keep data."""
-    return {expand(mount.source, task, None) for mount in data_binds(task.spec.container.mounts)}
+    mounts = (*data_binds(task.spec.container.mounts), *_devices(task, tables))
+    return {expand(mount.source, task, None) for mount in mounts}
 
 
 def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
@@ -82,10 +111,10 @@ def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHo
         if not is_writer or one.desired_state == TaskState.TASK_STATE_REMOVE or not _has_started(one):
             return False
         is_news = stored is None or _runs(one) or one.meta.created_index > stored.meta.version.index
-        return is_news and tables.nodes.get(one.node_id) is not None and path in paths_of(one)
+        return is_news and tables.nodes.get(one.node_id) is not None and path in paths_of(one, tables)
 
     slotless = Task(spec=task.spec, service_annotations=task.service_annotations, slice_ends=has_former_slice(task))
-    is_per_slot = path not in paths_of(slotless)
+    is_per_slot = path not in paths_of(slotless, tables)
     slot = service.id, template_slot(task)
     tasks = tables.tasks.by("slot", slot) if is_per_slot else tables.tasks.by("service", service.id)
     ran = list(filter(counts, tasks))
@@ -129,12 +158,20 @@ def _keeps(task: Task, node: Node | None) -> bool:
 
 def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> list[Node]:
     """Return the nodes that could run the task, ignoring bind sources. With `volumes`, drained nodes count too."""
+    # A node that lacks a volume from `volume create --opt` would create it empty.
+    names = (
+        expand(one.source, task, None)
+        for one in lasting_volumes(task.spec.container.mounts)
+        if not one.volume_driver.options
+    )
+    created = [name for name in names if data_device(lineages.options_of(name, tables))]
     return [
         node
         for node in tables.nodes
         if node.status.state == NodeState.NODE_STATE_READY
         and (volumes or availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE)
         and all(node.id in one.node_ids for one in volumes if one.node_ids)
+        and all(lineages.reported(node, name) for name in created)
         and placement_selects(task, node)
     ]
 
@@ -147,19 +184,44 @@ def bindings(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> Iter
         # Other nodes are searched only for a stored task without a node. A dry run's task is not stored, so its sources
         # are assumed to be shared storage.
         found = task.bind_search.node_ids
-        obstacle = "no other available node has it" if task.HasField("bind_search") else "other nodes are being checked"
+        obstacle = (
+            "no other available node shares it" if task.HasField("bind_search") else "other nodes are being checked"
+        )
         if found:
             obstacle = "the other nodes that have it cannot take the task"
         yield from (Binding(home.path, (home.node_id, *found), (home.hostname,), obstacle=obstacle) for home in left)
 
 
-def without_creation(task: Task, tables: ReadTables) -> Task:
-    """Return a copy of the task with `bind_create_source` off for each source that already has a home.
+def probe(task: Task, tables: ReadTables) -> Task:
+    """Return the copy of the task that another node checks.
 
-    A node that checks this copy then reports such a source as missing if it does not exist there.
+    That node reports a source with a home as missing, instead of counting on its creation, and describes the devices.
     """
     paths, checked = {home.path for home in homes_of(task, tables)}, copy.deepcopy(task)
+    checked.spec.container.mounts.extend(_devices(task, tables))
     for mount in checked.spec.container.mounts:
         if expand(mount.source, task, None) in paths:
             mount.bind_create_source = False
     return checked
+
+
+def may_leave(spec: ServiceSpec) -> bool:
+    """Whether the user lets the service use whatever another node has at its paths."""
+    return spec.lost_after.HasField("duration") or names_a_node(spec.task.placement.constraints)
+
+
+def left_behind(task: Task, node: Node, shared: Collection[str], tables: ReadTables) -> list[str]:
+    """Return the sources whose data the task would lack on the node. `shared` is the node's answer to `probe`."""
+    service = tables.services.get(task.service_id)
+    if service is None or may_leave(service.spec):
+        return []
+    homes = (home for home in homes_of(task, tables) if not _is_on(home, node, tables))
+    return [home.path for home in homes if home.path not in shared]
+
+
+def _is_on(home: BindHome, node: Node, tables: ReadTables) -> bool:
+    """Whether the node is the home, or has taken the place of a removed home by its hostname or in a recovery."""
+    if tables.nodes.get(home.node_id) is not None:
+        return home.node_id == node.id
+    lost = (one for cluster in tables.clusters for one in cluster.recovery.nodes if one.id == home.node_id)
+    return home.hostname == node_name(node) or any(one.replacement_id == node.id for one in lost)

@@ -19,7 +19,9 @@ from flota.manager.homes.placement import (
     empty_starts,
     external_volumes,
     lost_volumes,
+    lost_writers,
     recovered_volumes,
+    shared_volumes,
 )
 from flota.manager.homes.placement.planned_targets import backup_targets
 from flota.manager.homes.states import forgotten_copies, lineages
@@ -108,14 +110,18 @@ def home_for(name: str, service: Service, tables: ReadTables) -> VolumeHome | No
 
 
 def _writers(name: str, mount: Mount, service: Service, tables: ReadTables) -> list[str]:
-    """Return the names of the volume's sole-writer services: `service` if it is one, otherwise the others."""
+    """Return the names of the services that decide the volume's home.
+
+    Those are `service` if it is a sole writer, else the other sole writers, else `service` if its replicas share it.
+    """
     if is_only_writer(service.spec, mount):
         return [service.spec.annotations.name]
-    return [
+    others = [
         other.spec.annotations.name
         for other in tables.services.by("volume", name)
         if other.id != service.id and name in _names_written_alone(other)
     ]
+    return others or ([service.spec.annotations.name] if shared_volumes.is_shared(name, service, tables) else [])
 
 
 def _names_written_alone(service: Service) -> set[str]:
@@ -148,6 +154,7 @@ def follows_volumes(task: Task, tables: ReadTables) -> bool:
         or any(bind_homes.homes_of(task, tables))
         or common_homes.is_linked(task, tables)
         or bind_placement.is_restricted(task, tables)
+        or any(lost_writers.bindings(task, tables))
     )
 
 
@@ -368,7 +375,7 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
 
 def volume_bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
     """Return the allowed nodes for each existing volume that binds the task."""
-    found = list(external_bindings(task, tables))
+    found = [*lost_writers.bindings(task, tables), *external_bindings(task, tables)]
     found += [Binding(wait.volume, (), wait.places, obstacle=wait.obstacle) for wait in waits(task, tables)]
     for service, name, mount, writers in followed_volumes(task, tables):
         places = _places(name, service, writers, tables)

@@ -36,6 +36,8 @@ class Answers:
     lacking: list[Node] = field(default_factory=list)
     silent: list[Node] = field(default_factory=list)
     with_other_engine: list[Node] = field(default_factory=list)
+    # CheckTaskResponse.shared_sources, by the id of each node in `having`.
+    shared: dict[str, Sequence[str]] = field(default_factory=dict)
 
 
 async def ask(nodes: Sequence[Node], sources: Iterable[str], check: CheckTask, deadline: float = 0.0) -> Answers:
@@ -55,6 +57,7 @@ async def ask(nodes: Sequence[Node], sources: Iterable[str], check: CheckTask, d
             answers.silent.append(node)
         else:
             answers.having.append(node)
+            answers.shared[node.id] = response.shared_sources
             if response.has_other_engine:
                 answers.with_other_engine.append(node)
 

@@ -1,5 +1,7 @@
 """Uses the nodes' reports to check whether a directory holds a volume's data, and tracks each home's lineage. Pure."""
 
+from collections.abc import Mapping
+
 from flota.manager.store import ReadTables
 from flota.model.volumes.volume_moves import is_unfinished, newest_state
 from flota.rpc.errors import FailedPrecondition
@@ -200,6 +202,12 @@ def has_options(name: str, tables: ReadTables) -> bool:
     return bool(holders) and all(
         volume.options for node in holders for volume in node.description.volumes if volume.name == name
     )
+
+
+def options_of(name: str, tables: ReadTables) -> Mapping[str, str]:
+    """Return the driver options with which the volume was created on its nodes, if all of them have some."""
+    volumes = (reported(node, name) for node in tables.nodes.by("volume", name))
+    return next(filter(None, volumes)).options if has_options(name, tables) else {}
 
 
 def data_holders(name: str, tables: ReadTables) -> list[Node]:

@@ -103,7 +103,7 @@ class _RemovalOrder:
 def _is_at_home(task: Task, world: World) -> bool:
     names = (name for name, mount in local_volumes(task, world.tables).items() if ".Task.Slot" not in mount.source)
     service = task.service_annotations.name
-    paths = paths_of(task) & {mount.source for mount in task.spec.container.mounts}
+    paths = paths_of(task, world.tables) & {mount.source for mount in task.spec.container.mounts}
     nodes = [home.node_id for name in names if (home := own_home(name, service, world.tables))]
     nodes += [bind.node_id for path in paths if (bind := stored_home(service, path, world.tables))]
     return task.node_id in nodes

@@ -51,8 +51,8 @@ RELEASE_HELD = Code(
     "release-held",
     "deploy",
     WARNING,
-    meaning="The release of a commit waits for a user: an update is paused, a canary has too few requests, replicas "
-    "would get empty copies of a volume, or it has failed with `--on-failure hold`.",
+    meaning="The release of a commit waits for a user: an update is paused, a canary has too few requests, or "
+    "it has failed with `--on-failure hold`.",
     remedy="Remove the cause, run `flota stack promote STACK` or `flota stack abort STACK`, or push another commit.",
     short_id=True,
 )

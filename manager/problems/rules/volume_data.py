@@ -1,19 +1,22 @@
 """Problems of volumes whose data is not where a task expects it."""
 
+import math
+
 from flota.manager.homes.placement import bind_homes, homes
 from flota.manager.homes.placement.lost_volumes import Cause
 from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
+from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away, lost_after
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
 from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.rollout.lifecycle import is_down, runs_or_will_run
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.syntax.pairs import join_fields
-from flota.v1.objects_pb2 import Node, Service
+from flota.v1.objects_pb2 import BindHome, Node, Service, Task
 from flota.v1.types_pb2 import ContainerStatus, NodeAvailability, NodeState, TaskState
 
 LOST = Code(
@@ -72,7 +75,8 @@ SPLIT = Code(
     "copies",
     WARNING,
     meaning="Replicas of a service run on nodes that lack the data of their volume, and use separate directories "
-    "there. It is advice if the volume never had a single writer.",
+    "there. flota refuses a change that would cause this, so they were placed before 0.11.0. It is "
+    "advice if the volume never had a single writer.",
     remedy="Scale the service to one replica, which keeps the task on the volume's home, or constrain it to that node. "
     "Files that were written on other nodes stay there. To spread replicas, use shared storage. For a cache, set "
     "`on-loss=empty` on the mount.",
@@ -90,10 +94,12 @@ BIND_SOURCE_MISSING = Code(
     "bind-source-missing",
     "copies",
     WARNING,
-    meaning="A task cannot run on the node where it wrote to a bind mount, and no other available node has the source. "
-    "flota neither moves such a directory nor creates it again.",
-    remedy="Make that node available again, or copy the source to the same path on another node. The task starts "
-    "within seconds after the path exists, so copy to another name first. To start empty, create the directory.",
+    meaning="The only writer of a bind mount, or of a volume whose `device` is a path, waits for the node that has its "
+    "files. That node is unreachable, or the task cannot run there and no other node has the path on a network file "
+    "system. flota neither moves such a directory nor creates it again.",
+    remedy="Make that node available again. Otherwise, copy the files to the same path on another node, and name that "
+    "node in a constraint; drain the former node if it is unreachable. If the files are shared or disposable, give the "
+    "service its own `--lost-after`. The task then starts on any node that has the path.",
 )
 # The other causes have their own rules, or resolve within seconds.
 _CODES = {Cause.LOST: LOST, Cause.ONLY_BACKUP: ONLY_BACKUP_LEFT, Cause.SEARCH_FAILED: BACKUP_UNKNOWN}
@@ -116,21 +122,40 @@ def awaited_volumes(view: View, service: Service) -> Findings:
 def awaited_bind_sources(view: View, service: Service) -> Findings:
     if not service.spec.task.container.mounts:
         return
-    store, name = view.store, service.spec.annotations.name
-    for task in store.tasks.by("service", service.id):
-        if task.node_id or not runs_or_will_run(task) or not task.HasField("bind_search") or task.bind_search.node_ids:
-            continue
-        if left := bind_homes.left_homes(task, homes.volume_bindings(task, store), store):
-            paths, hostname = ", ".join(home.path for home in left), left[0].hostname
-            text = f"service {name} waits for bind source {paths} on {hostname}: no other available node has it"
-            fix = Fix(f"copy it to the same path on a node that may run the service, or let it run on {hostname} again")
-            node = store.nodes.get(left[0].node_id)
-            if node is not None and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
-                fix += ": " + offer(f"flota node update --availability active {shell_words(hostname)}")
-            else:
-                fix += "; see: " + offer(f"flota service explain {shell_words(name)}")
-            yield BIND_SOURCE_MISSING.problem(service, text, fix)
+    name = service.spec.annotations.name
+    for task in filter(runs_or_will_run, view.store.tasks.by("service", service.id)):
+        if left := _awaited_bind_homes(view, service, task):
+            paths = ", ".join(home.path for home in left)
+            why = "that node is unreachable" if task.node_id else "no other available node shares it"
+            text = f"service {name} waits for bind source {paths} on {left[0].hostname}: {why}"
+            yield BIND_SOURCE_MISSING.problem(service, text, _ways_out(view, service, task, left[0]))
             return
+
+
+def _awaited_bind_homes(view: View, service: Service, task: Task) -> list[BindHome]:
+    store = view.store
+    if (node := store.nodes.get(task.node_id)) is not None:
+        waits = is_down(node) and is_away(node) and lost_after(service, store.cluster) == math.inf
+        return bind_homes.homes_of(task, store) if waits else []
+    if task.node_id or not task.HasField("bind_search") or task.bind_search.node_ids:
+        return []
+    return bind_homes.left_homes(task, homes.volume_bindings(task, store), store)
+
+
+def _ways_out(view: View, service: Service, task: Task, home: BindHome) -> Fix:
+    name, node = service.spec.annotations.name, view.store.nodes.get(home.node_id)
+    fix = Fix(f"let it run on {home.hostname} again")
+    if node is not None and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+        fix += ": " + offer(f"flota node update --availability active {shell_words(home.hostname)}")
+    if bind_homes.may_leave(service.spec) and not task.node_id:
+        fix += "; or copy the files to the same path on a node that may run it; see: "
+        return fix + offer(f"flota service explain {shell_words(name)}")
+    fix += f"; or drain {home.hostname}, " if task.node_id else "; or "
+    return fix + (
+        "copy the files to another node, and name it: "
+        f"flota service update --constraint-add node.hostname==NODE {shell_words(name)}; "
+        f"or, if they are shared or disposable: flota service update --lost-after 15s {shell_words(name)}"
+    )
 
 
 @each_service

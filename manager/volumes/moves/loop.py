@@ -120,12 +120,16 @@ class Moves(KeyedController[_Key]):
 
     async def _unmet_need(self, group: Group, node: Node) -> str:
         """The first path or device that a task needs and the node lacks; empty if the node has them all."""
-        for task in filter(targets.needs_host_paths, group.future):
+        for task in group.future:
+            if not (targets.needs_host_paths(task) or bind_homes.may_have_homes(task, self._store)):
+                continue
             try:
                 async with asyncio.timeout(_CHECK_TIMEOUT):
-                    await self._nodes.check_task(node, bind_homes.without_creation(task, self._store))
+                    answer = await self._nodes.check_task(node, bind_homes.probe(task, self._store))
             except (FlotaError, TimeoutError) as error:
                 return f"{targets.slot_name(task)}: {str(error) or 'the node does not answer'}"
+            if paths := bind_homes.left_behind(task, node, answer.shared_sources, self._store):
+                return f"{targets.slot_name(task)}: the bind source {paths[0]} is not on a network file system there"
         return ""
 
     async def _measure(self, node_id: str, group: Group) -> tuple[MeasureVolumesResponse, str]:

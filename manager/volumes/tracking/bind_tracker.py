@@ -15,10 +15,10 @@ from flota.manager.clock import Clock
 from flota.manager.homes.placement import bind_homes, bind_placement, homes
 from flota.manager.homes.preflight.bind_sources import CheckTask, ask
 from flota.manager.keyed_controller import KeyedController
-from flota.manager.store import Event, Store, Transaction
+from flota.manager.store import Event, ReadTables, Store, Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout.lifecycle import runs_or_will_run
-from flota.specs.volumes.writers import placing_binds, required_sources
+from flota.specs.volumes.writers import required_sources
 from flota.v1.objects_pb2 import BindHome, BindSearch, Node, Service, Task
 
 # A node has _TIMEOUT seconds to answer. A search is repeated after _INTERVAL seconds per batch of nodes.
@@ -35,7 +35,7 @@ class _Search:
 
 
 class BindTracker(KeyedController[str]):
-    """The keys are task ids. Without `check`, as in a simulation, every node has every path."""
+    """The keys are task ids. Without `check`, as in a simulation, all nodes share every path."""
 
     name = "bind mounts"
     kinds = ("task", "node", "service", "volume_home", "stack")
@@ -49,14 +49,14 @@ class BindTracker(KeyedController[str]):
         self._searches: WeakValueDictionary[tuple[object, ...], _Search] = WeakValueDictionary()
 
     def _all_keys(self) -> list[str]:
-        return [task.id for task in self._store.tasks if _is_tracked(task)]
+        return [task.id for task in self._store.tasks if _is_tracked(task, self._store)]
 
     def _keys_of(self, event: Event) -> list[str]:
         obj = event.object
         if isinstance(obj, Task):
-            return [obj.id] if _is_tracked(obj) or obj.id in self._pending else []
+            return [obj.id] if _is_tracked(obj, self._store) or obj.id in self._pending else []
         if isinstance(obj, Service):
-            has_binds = placing_binds(obj.spec.task.container.mounts)
+            has_binds = bind_homes.may_have_homes(Task(spec=obj.spec.task), self._store)
             own = [task.id for task in self._store.tasks.by("service", obj.id)] if has_binds else []
             # The service may share a volume with a pending task, which then needs this service's sources too.
             return [*own, *self._pending] if required_sources(obj.spec.task.container.mounts) else own
@@ -77,13 +77,13 @@ class BindTracker(KeyedController[str]):
             if task.HasField("bind_search"):
                 await store.update(partial(_record, task_id=key, search=None))
             # The homes also depend on other tasks, whose events are too many to follow for each pending task.
-            mounts = task.spec.container.mounts
-            return _INTERVAL if placing_binds(mounts) or required_sources(mounts) else None
-        nodes, checked = bind_homes.candidates(task, volumes, store), bind_homes.without_creation(task, store)
+            has_sources = bind_homes.may_have_homes(task, store) or required_sources(task.spec.container.mounts)
+            return _INTERVAL if has_sources else None
+        nodes, checked = bind_homes.candidates(task, volumes, store), bind_homes.probe(task, store)
         self._pending[key], found = bool(nodes), list[str]()
         for start in range(0, len(nodes), _NODES_AT_ONCE):
             batch = nodes[start : start + _NODES_AT_ONCE]
-            answers = await asyncio.gather(*(self._has_sources(node, checked) for node in batch))
+            answers = await asyncio.gather(*(self._has_data(node, task, checked) for node in batch))
             found += [node.id for node, has in zip(batch, answers, strict=True) if has]
         search = BindSearch(node_ids=sorted(found))
         if not task.HasField("bind_search") or task.bind_search != search:
@@ -112,20 +112,19 @@ class BindTracker(KeyedController[str]):
                 search.lacking = sorted(node.id for node in (await ask(nodes, sources, self._check)).lacking)
             return search.lacking
 
-    async def _has_sources(self, node: Node, checked: Task) -> bool:
+    async def _has_data(self, node: Node, task: Task, checked: Task) -> bool:
         if self._check is None:
             return True
         try:
             async with asyncio.timeout(_TIMEOUT + transit_time(node)):
-                await self._check(node, checked)
+                answer = await self._check(node, checked)
         except (FlotaError, TimeoutError):
             return False
-        return True
+        return not bind_homes.left_behind(task, node, answer.shared_sources, self._store)
 
 
-def _is_tracked(task: Task) -> bool:
-    mounts = task.spec.container.mounts
-    return bool(placing_binds(mounts) if task.node_id else mounts)
+def _is_tracked(task: Task, tables: ReadTables) -> bool:
+    return bool(task.spec.container.mounts) and (not task.node_id or bind_homes.may_have_homes(task, tables))
 
 
 def _unstored(tx: Transaction, task_id: str) -> list[BindHome]:

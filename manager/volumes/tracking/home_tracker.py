@@ -6,12 +6,12 @@ rejoined under the same hostname gets its homes back. A home without a volume is
 """
 
 import copy
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import structlog
 
 from flota.manager.clock import Clock
-from flota.manager.homes.placement import home_writes, homes
+from flota.manager.homes.placement import home_writes, homes, shared_volumes
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import forgotten_copies, lineages
 from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
@@ -49,6 +49,24 @@ def follow_writer(tx: Transaction, task_id: str) -> None:
         # After a scale-down to one replica, wait until the others have stopped: only then is the survivor known.
         if is_last and len({other.slot for other in tasks if _is_live(other)}) <= 1:
             tx.require(task)
+            home_writes.settle(tx, name, writer, node, task.id)
+
+
+def follow_replicas(tx: Transaction, service_id: str) -> None:
+    """Record which volumes the replicas share, and give those a home. Earlier releases have recorded neither."""
+    if (stored := tx.services.get(service_id)) is None:
+        return
+    service = copy.deepcopy(stored)
+    service.shared_volumes[:] = shared_volumes.observed(stored, tx)
+    if service.shared_volumes != stored.shared_volumes:
+        tx.update(service)
+    writer = service.spec.annotations.name
+    for name in service.shared_volumes:
+        known = {home.node_id for home in tx.volume_homes.by("name", name)}
+        if known and name in stored.shared_volumes:
+            continue
+        task = homes.last_run(name, service, tx)
+        if task is not None and _is_live(task) and task.node_id not in known and (node := tx.nodes.get(task.node_id)):
             home_writes.settle(tx, name, writer, node, task.id)
 
 
@@ -127,6 +145,7 @@ class Homes(WatchLoop):
         super().__init__(store, clock)
         self._tasks: dict[str, None] = {}
         self._homes: dict[str, None] = {}
+        self._services: dict[str, None] = {}
 
     def _begin(self) -> Iterator[None]:
         self._homes = {home.id: None for home in self._store.volume_homes}
@@ -134,7 +153,12 @@ class Homes(WatchLoop):
             self._touch_service(service)
             yield
 
+    def _touch_replicas(self, service: Service) -> None:
+        if service.shared_volumes or shared_volumes.of_replicas(service, self._store):
+            self._services[service.id] = None
+
     def _touch_service(self, service: Service) -> None:
+        self._touch_replicas(service)
         if written_alone(service.spec):
             self._tasks |= {task.id: None for task in self._store.tasks.by("service", service.id)}
 
@@ -165,12 +189,13 @@ class Homes(WatchLoop):
 
     def _note_task(self, task: Task, removed: bool) -> None:
         self._tasks[task.id] = None
+        if (service := self._store.services.get(task.service_id)) is not None:
+            self._touch_replicas(service)
         if homes.has_run(task):
             node_homes = self._store.volume_homes.by("node", task.node_id)
             self._homes |= {home.id: None for home in node_homes if home.used_in_epoch != home.epoch}
         if removed or not _is_live(task):
             self._touch_homes("node", task.node_id)
-            service = self._store.services.get(task.service_id)
             if service is not None and max_replicas(service.spec) <= 1:
                 self._touch_service(service)
             else:
@@ -184,10 +209,15 @@ class Homes(WatchLoop):
                 self._touch_homes("name", volume.name)
 
     def _is_due(self) -> bool:
-        return bool(self._tasks or self._homes)
+        return bool(self._services or self._tasks or self._homes)
 
     async def _reconcile(self) -> float:
-        dirty, change = (self._tasks, follow_writer) if self._tasks else (self._homes, tend)
+        queues: list[tuple[dict[str, None], Callable[[Transaction, str], None]]] = [
+            (self._tasks, follow_writer),
+            (self._services, follow_replicas),
+            (self._homes, tend),
+        ]
+        dirty, change = next(queue for queue in queues if queue[0])
         id = next(iter(dirty))
         del dirty[id]
         try:

@@ -631,22 +631,28 @@ class CreateServiceRequest(_message.Message):
     SPEC_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     DEFERS_PORTS_FIELD_NUMBER: _builtins.int
+    DEPLOYED_SERVICES_FIELD_NUMBER: _builtins.int
     as_given: _builtins.bytes
     """From Docker's API: Service.as_given."""
     defers_ports: _builtins.bool
-    """For a stopped service that replaces one of Docker's: Service.defers_ports."""
+    """The service replaces one of Docker's, so its replicas keep their directories. If it is stopped: Service.defers_ports."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
+    @_builtins.property
+    def deployed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """From `docker stack deploy`: the names of the services that it has sent so far, including this one."""
+
     def __init__(
         self,
         *,
         spec: _specs_pb2.ServiceSpec | None = ...,
         as_given: _builtins.bytes = ...,
         defers_ports: _builtins.bool = ...,
+        deployed_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "defers_ports", b"defers_ports", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "defers_ports", b"defers_ports", "deployed_services", b"deployed_services", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2649,8 +2655,11 @@ class CheckChangesRequest(_message.Message):
         _WhichOneofArgType_call: _TypeAlias = _typing.Literal["call", b"call"]  # noqa: Y015
         def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
+    DEPLOYED_STACK_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     ONLY_ASKS_FIELD_NUMBER: _builtins.int
+    deployed_stack: _builtins.str
+    """Set if the changes deploy this stack, and so name all services of its file."""
     only_asks: _builtins.bool
     """The caller only queries its permissions. A denial is returned in `denied` and is not recorded in the audit log."""
     @_builtins.property
@@ -2658,12 +2667,13 @@ class CheckChangesRequest(_message.Message):
     def __init__(
         self,
         *,
+        deployed_stack: _builtins.str = ...,
         changes: _abc.Iterable[Global___CheckChangesRequest.Change] | None = ...,
         only_asks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "only_asks", b"only_asks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "deployed_stack", b"deployed_stack", "only_asks", b"only_asks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1356,6 +1356,9 @@ class Service(_message.Message):
     EXPLICIT_MONITORS_FIELD_NUMBER: _builtins.int
     DEFERS_PORTS_FIELD_NUMBER: _builtins.int
     WRITTEN_BY_OPERATOR_FIELD_NUMBER: _builtins.int
+    SHARED_VOLUMES_FIELD_NUMBER: _builtins.int
+    UNDECLARED_WRITERS_FIELD_NUMBER: _builtins.int
+    DECLARED_WITH_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
     """A human-readable description of what blocks the service's first tasks or its update; empty if nothing does."""
@@ -1472,6 +1475,18 @@ class Service(_message.Message):
         has its defaults written out.
         """
 
+    @_builtins.property
+    def shared_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The local volumes of which its replicas share one directory. They stay with it, whichever nodes join."""
+
+    @_builtins.property
+    def undeclared_writers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the services that write to its storage, and that Docker's client had not sent when it created this one."""
+
+    @_builtins.property
+    def declared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids of the services that have it in `undeclared_writers`, if a deploy has sent it since."""
+
     def __init__(
         self,
         *,
@@ -1509,10 +1524,13 @@ class Service(_message.Message):
         explicit_monitors: _abc.Iterable[_builtins.str] | None = ...,
         defers_ports: _builtins.bool = ...,
         written_by_operator: _builtins.bool = ...,
+        shared_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        undeclared_writers: _abc.Iterable[_builtins.str] | None = ...,
+        declared_with: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "defers_ports", b"defers_ports", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "update_status", b"update_status", "waits_for", b"waits_for", "written_by_operator", b"written_by_operator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "waits_for", b"waits_for", "written_by_operator", b"written_by_operator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3495,7 +3513,7 @@ class BindSearch(_message.Message):
     SUITABLE_NODE_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For a task that has to leave its home: the nodes that have all of them."""
+        """For a task that has to leave its home: the nodes that have all of them, and on which it may use them."""
 
     @_builtins.property
     def suitable_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -447,7 +447,7 @@ class Release(_message.Message):
     failed_detached: _builtins.bool
     """The release has failed after a detached deploy, so no client has reported the failure."""
     awaits_promotion: _builtins.bool
-    """The release is held before its first change, until a user promotes it."""
+    """The release is held before its first change, until a user promotes it. Only releases before 0.11.0 set it."""
     refuses_promotion: _builtins.bool
     """The release is held, and has nothing that a user could promote. Used only for advice."""
     has_failed_job: _builtins.bool

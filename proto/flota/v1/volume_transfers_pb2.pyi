@@ -663,21 +663,29 @@ class CheckTaskResponse(_message.Message):
 
     HAS_OTHER_ENGINE_FIELD_NUMBER: _builtins.int
     WRITTEN_TARGETS_FIELD_NUMBER: _builtins.int
+    SHARED_SOURCES_FIELD_NUMBER: _builtins.int
     has_other_engine: _builtins.bool
     """A mount of Docker's socket would lead to another engine than flota."""
     @_builtins.property
     def written_targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The targets of the writable image mounts in which the task has changed files."""
 
+    @_builtins.property
+    def shared_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The bind sources that hold no data of this node: they are on a network file system, or are sockets or devices.
+        Workers before 0.11.0 report none.
+        """
+
     def __init__(
         self,
         *,
         has_other_engine: _builtins.bool = ...,
         written_targets: _abc.Iterable[_builtins.str] | None = ...,
+        shared_sources: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_other_engine", b"has_other_engine", "written_targets", b"written_targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_other_engine", b"has_other_engine", "shared_sources", b"shared_sources", "written_targets", b"written_targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

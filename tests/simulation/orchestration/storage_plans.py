@@ -1,6 +1,7 @@
 """A simulated swarm to which tests deploy stacks with storage."""
 
 import asyncio
+import copy
 from contextlib import asynccontextmanager
 from unittest.mock import patch
 
@@ -17,17 +18,19 @@ from tests.unit.manager.problems.support import found
 
 @asynccontextmanager
 async def swarm():
-    """Three nodes. Those in `world.with_path` have every bind source."""
+    """Three nodes. Those in `world.with_path` have every bind source, which is shared unless in `world.local`."""
 
     async def check(node, task):
         if node.id not in world.with_path and not all(one.bind_create_source for one in task.spec.container.mounts):
             raise FailedPrecondition("there is no such path on this node")
-        return world.check_response
+        answer = copy.deepcopy(world.check_response)
+        answer.shared_sources.extend(one.source for one in task.spec.container.mounts if node.id not in world.local)
+        return answer
 
     with patch.object(leader_loops, "BindTracker", lambda *given: bind_tracker.BindTracker(*given[:2], check)):
         async with followed(nodes=3) as world:
             world.with_path, world.check_task = set(), check
-            world.check_response = CheckTaskResponse()
+            world.check_response, world.local = CheckTaskResponse(), set()
             await set_swarm(world)
             yield world
 
@@ -37,9 +40,9 @@ def file(volumes="a: {}, b: {}, c: {}", **services):
     return f"{{services: {{{listed}}}, volumes: {{{volumes}}}}}"
 
 
-async def deploy(world, **services):
+async def deploy(world, *, prune=True, **services):
     """Deploy by hand, and return the warnings."""
-    await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(file(**services)), prune=True))
+    await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(file(**services)), prune=prune))
     await asyncio.sleep(150)
     events = release.newest_run(world.store, "shop").events
     return "\n".join(one.text for one in events if one.kind == StackEvent.KIND_WARNING)

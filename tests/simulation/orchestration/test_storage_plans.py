@@ -6,7 +6,6 @@ import copy
 import pytest
 
 from flota.manager.access.owners import caller_of
-from flota.manager.controllers.stacks import release
 from flota.manager.controllers.stacks.findings import of_deploy
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.recovery.state import prepare_state
@@ -19,11 +18,11 @@ from flota.v1.stack_pb2 import DeployInput
 from flota.v1.store_pb2 import Object, StoreSnapshot
 from flota.v1.types_pb2 import NodeAvailability
 from flota.v1.users_pb2 import Owner, User, UserRole
-from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 from tests.simulation.orchestration.homes import DRAIN
 from tests.simulation.orchestration.scheduled import change_cluster
 from tests.simulation.orchestration.storage_plans import deploy, file, problems, report, swarm
 from tests.simulation.scenes import on_virtual_time
+from tests.unit.manager.problems.support import found
 
 pytestmark = pytest.mark.slow
 
@@ -90,10 +89,12 @@ async def test_a_bind_home_outlasts_the_tasks_and_the_leader(between):
 
 @pytest.mark.parametrize("cause", ["drain", "loss", "removal", "constraint"])
 @on_virtual_time
-async def test_a_task_leaves_its_bind_home_only_for_a_node_that_has_the_source(cause):
+async def test_a_task_leaves_its_bind_home_only_for_a_node_that_shares_the_source(cause):
     async with swarm() as world:
         home = await database(world)
         name = hostname(world, home)
+        world.with_path, world.local = set(world.agents), set(world.agents)
+        await change_cluster(world, lambda cluster: cluster.spec.lost_after.duration.FromSeconds(15))
         if cause == "drain":
             await world.set_availability(home, DRAIN)
         elif cause == "constraint":
@@ -105,10 +106,10 @@ async def test_a_task_leaves_its_bind_home_only_for_a_node_that_has_the_source(c
         await asyncio.sleep(200)
         assert set(nodes(world, "db")) <= {home}
         assert await problems(world, "bind-source-missing") == [
-            f"service shop_db waits for bind source /srv/db on {name}: no other available node has it"
+            f"service shop_db waits for bind source /srv/db on {name}: no other available node shares it"
         ]
         await world.change_leader()
-        world.with_path = {target := max(set(world.agents) - {home})}
+        world.local.remove(target := max(set(world.agents) - {home}))
         await asyncio.sleep(30)
         assert (nodes(world, "db"), await problems(world, "bind-source-missing")) == ([target], [])
         assert [one.node_id for one in world.store.bind_homes] == [target]
@@ -139,11 +140,43 @@ async def test_a_waiting_task_runs_when_its_bind_home_is_back(is_lost):
 
 
 @on_virtual_time
-async def test_a_renamed_service_finds_its_created_directory():
+async def test_a_writer_waits_for_its_unreachable_node_until_it_has_its_own_lost_after():
     async with swarm() as world:
-        home = await database(world)
-        await deploy(world, postgres=f"volumes: [{CREATED}]")
-        assert nodes(world, "postgres") == [home]
+        home, world.with_path, world.local = await database(world), set(world.agents), set(world.agents)
+        # That rule is about tasks without data.
+        world.rules._check_place = lambda *_: None
+        await world.change_node(home, lambda node: node.status.silent_since.FromSeconds(int(world.clock.now())))
+        await world.kill(home)
+        await asyncio.sleep(200)
+        assert [task.node_id for task in world.store.tasks.by("service", world.service("shop_db").id)] == [home]
+        (problem,) = await found(world.store, world.clock.now(), "bind-source-missing")
+        assert "--constraint-add" in problem.fix
+        assert "--lost-after" in problem.fix
+        await world.edit("lost_after { duration { seconds: 15 } }", "shop_db")
+        await asyncio.sleep(60)
+        assert set(nodes(world, "db")) - {home}
+        assert not await problems(world, "bind-source-missing")
+
+
+@pytest.mark.parametrize("mount", [CREATED, "/srv/db:/db", "a:/db"])
+@on_virtual_time
+async def test_a_renamed_service_needs_prune_and_then_finds_its_data(mount):
+    async with swarm() as world:
+        home, world.with_path = await database(world, mount), set(world.agents)
+        with pytest.raises(FailedPrecondition, match=r"(/srv/db|shop_a), as does service shop_db.*--prune.*declare"):
+            await deploy(world, prune=False, postgres=f"volumes: [{mount}]")
+        assert nodes(world, "db", "postgres") == [home]
+        await deploy(world, postgres=f"volumes: [{mount}]")
+        assert nodes(world, "db", "postgres") == nodes(world, "postgres") == [home]
+
+
+@on_virtual_time
+async def test_a_new_service_may_read_a_lost_ones_volume_and_write_to_a_declared_ones():
+    async with swarm() as world:
+        home = await database(world, "a:/db")
+        await deploy(world, prune=False, reader="volumes: [a:/db:ro]")
+        await deploy(world, db="volumes: [a:/db]", second="volumes: [a:/other]")
+        assert nodes(world, "db", "second") == [home, home]
 
 
 @pytest.mark.parametrize("is_later", [True, False])
@@ -224,57 +257,55 @@ def web(replicas, options="", more=""):
     return f"volumes: [{{type: volume, source: a, target: /a, {options}}}], deploy: {{replicas: {replicas}, {more}}}"
 
 
-@pytest.mark.parametrize("end", ["promote", "abort", "revert", "affinity"])
 @on_virtual_time
-async def test_a_commit_that_would_split_a_volume_is_held_before_any_change(end):
+async def test_a_commit_that_would_split_a_volume_is_refused_before_any_change():
     async with swarm() as world:
         await world.follow(file(web=web(1)))
         (home,) = nodes(world, "web")
         await report(world, home)
-        await world.push(file(web=web(2)))
         await world.push(file(web=web(2), new=""))
+        assert nodes(world, "web", "new") == [home]
+        assert "own node's volume shop_a" in world.status.failure
+        await world.push(file(web=web(2, "volume: {x-affinity: node}")))
+        assert (world.state, nodes(world, "web")) == (("synced", "c3"), [home, home])
+
+
+@pytest.mark.parametrize("writer", ["a_cron", "z_cron"])
+@on_virtual_time
+async def test_replicas_follow_a_single_writer_in_any_order_and_stay_when_it_is_removed(writer):
+    async with swarm() as world:
+        services = dict(sorted({"web": web(3), writer: web(1)}.items()))
+        await deploy(world, **services)
+        (home,) = nodes(world, writer)
+        assert nodes(world, "web") == [home] * 3
+        await report(world, home)
+        await deploy(world, web=web(4))
+        assert nodes(world, "web") == [home] * 4
+
+
+@pytest.mark.parametrize("is_spread", [False, True])
+@on_virtual_time
+async def test_replicas_of_an_earlier_release_stay_together_or_apart(is_spread):
+    async with swarm() as world:
+        first, *others = sorted(world.agents)
+        for node_id in () if is_spread else others:
+            await world.set_availability(node_id, DRAIN)
+        await deploy(world, web=web(3, "volume: {x-on-loss: empty}"))
+        for node_id in others:
+            await world.set_availability(node_id, ACTIVE)
+        for node_id in set(placed := sorted(nodes(world, "web"))):
+            await report(world, node_id)
+        tasks = world.task_ids("web")
+        # This gives the service what 0.10.0 has stored for a plain volume.
+        await world.change(
+            world.service("shop_web").id, lambda one: one.spec.task.container.mounts[0].ClearField("volume_on_loss")
+        )
         await world.change_leader()
-        await asyncio.sleep(2000)
-        assert (world.state, nodes(world, "web", "new")) == (("held", "c1"), [home])
-        assert "volume shop_a has data on" in (await problems(world, "release-held"))[0]
-        if end in ("promote", "abort"):
-            await world.do(getattr(release, end), "shop")
-        else:
-            world.servers.push(file(web=web(1) if end == "revert" else web(2, "volume: {x-affinity: node}")))
-        await asyncio.sleep(200)
-        assert world.state == {"promote": ("synced", "c3"), "abort": ("failed", "c1")}.get(end, ("synced", "c4"))
-        assert bool(await problems(world, "volume-split")) == (end == "promote")
-        assert (set(nodes(world, "web")) == {home}) == (end != "promote")
-        if end == "promote":
-            await world.push(file(web=f"{web(2)}, environment: [V=2]"))
-            assert world.state == ("synced", "c4")
-
-
-@pytest.mark.parametrize("case", ["split", "cache", "readers", "pinned", "writer", "share"])
-@on_virtual_time
-async def test_a_deploy_warns_only_of_replicas_that_get_an_empty_volume(case):
-    async with swarm() as world:
-        await deploy(world, web=web(1))
-        (home,) = nodes(world, "web")
-        await report(world, home, options={"type": "nfs", "device": ":/a"} if case == "share" else {})
-        options = {"cache": "volume: {x-on-loss: empty}", "readers": "read_only: true"}.get(case, "")
-        more = f"placement: {{constraints: [node.id=={home}]}}" if case == "pinned" else ""
-        said = await deploy(world, web=web(3, options, more), **({"cron": web(1)} if case == "writer" else {}))
-        assert ("volume shop_a has data on" in said) == (case == "split")
-        assert bool(await problems(world, "volume-split")) == (case == "split")
-
-
-@pytest.mark.parametrize("files", [0, 1])
-@on_virtual_time
-async def test_a_home_that_has_reported_an_empty_volume_is_asked_again(files):
-    async def measure(node_id, names):
-        return MeasureVolumesResponse(volumes={"shop_a": {"files": 1 + files}})
-
-    async with swarm() as world:
-        world.operations.measure_volumes = measure
-        await deploy(world, web=web(1))
-        await report(world, *nodes(world, "web"), is_empty=True)
-        assert bool(await deploy(world, web=web(2))) == bool(files)
+        await asyncio.sleep(30)
+        assert world.task_ids("web") == tasks
+        assert [home.node_id for home in world.store.volume_homes] == ([] if is_spread else [first])
+        await deploy(world, web=f"{web(3)}, environment: [V=2]")
+        assert sorted(nodes(world, "web")) == placed
 
 
 @pytest.mark.parametrize("exists", [True, False])
@@ -315,7 +346,7 @@ async def test_only_an_admins_plan_asks_nodes_for_a_path():
                 planned, tx = await make_plan(world.store, op, "shop", given), await op.trial()
                 for spec in planned.stack.services:
                     tx.create(Service(id="new", spec=spec))
-                assert len((await of_deploy(world.store, tx, op, planned)).findings) == count
+                assert len(await of_deploy(world.store, tx, op, planned)) == count
 
 
 @on_virtual_time
@@ -367,16 +398,6 @@ async def test_a_shared_network_mode_that_an_earlier_release_ignored_is_a_proble
 
 
 FOLDER = "a: {labels: {flota.stack.folder: ./a}}"
-
-
-@pytest.mark.parametrize(
-    ("service", "warns"),
-    [(web(2), True), (web(1), False), (web(2, more="placement: {constraints: [node.hostname==node1]}"), False)],
-)
-@on_virtual_time
-async def test_a_new_data_folder_that_replicas_would_not_share_is_warned_of(service, warns):
-    async with swarm() as world:
-        assert ("do not share ./a" in await deploy(world, volumes=FOLDER, web=service)) == warns
 
 
 @on_virtual_time

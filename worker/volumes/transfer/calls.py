@@ -155,8 +155,10 @@ class TransferCalls:
     async def CheckTask(self, request: CheckTaskRequest, context: Any) -> CheckTaskResponse:
         """Fails if this node lacks a path or a device that the task needs."""
         with as_api_errors():
-            await requirements.check(request)
-            return await asyncio.to_thread(requirements.describe, request, self._has_written)
+            shared = await requirements.check(request)
+            response = await asyncio.to_thread(requirements.describe, request, self._has_written)
+            response.shared_sources.extend(shared)
+            return response
 
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> FetchImageResponse:
         """Fetch an image in the same way as a task would."""

@@ -1,6 +1,7 @@
 """Checks that this node has the paths and devices that a task needs."""
 
 import asyncio
+import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -12,14 +13,25 @@ from flota.v1.volume_transfers_pb2 import CheckTaskRequest, CheckTaskResponse
 from flota.worker.runtime import devices, mount_config, network_shares
 from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.engine_socket import is_other_engine
+from flota.worker.volumes.storage_markers import file_system_of
 
 # Timeout in seconds for checking a path, which may be on a network share.
 _PATH_TIMEOUT = 10.0
+# The types of network and cluster file systems, as `file_system_of` gives them.
+_SHARED = {
+    "afs", "beegfs", "ceph", "cifs", "gfs2", "gpfs", "lustre", "nfs", "ocfs2", "smb3",
+    "fuse.ceph", "fuse.ceph-fuse", "fuse.gcsfuse", "fuse.glusterfs", "fuse.juicefs", "fuse.mfs", "fuse.moosefs",
+    "fuse.rclone", "fuse.s3fs", "fuse.seaweedfs", "fuse.sshfs",
+}  # fmt: skip
 
 
-async def check(request: CheckTaskRequest) -> None:
-    """Run the checks of a container's creation that change nothing on the node. Raises BadContainer, OSError."""
+async def check(request: CheckTaskRequest) -> list[str]:
+    """Run the checks of a container's creation that change nothing on the node. Raises BadContainer, OSError.
+
+    Returns the bind sources that hold no data of this node.
+    """
     probe: Callable[[], object]
+    shared = []
     for mount in request.mounts:
         if mount.source in DOCKER_SOCKETS:
             continue
@@ -32,10 +44,21 @@ async def check(request: CheckTaskRequest) -> None:
         try:
             async with asyncio.timeout(_PATH_TIMEOUT):
                 await network_shares.call(Path(path), probe)
+                if await network_shares.call(Path(path), partial(_is_shared, Path(path))):
+                    shared.append(path)
         except TimeoutError:
             raise BadContainer(f"path {path} does not answer within {_PATH_TIMEOUT:g} s") from None
     if request.devices:
         await asyncio.to_thread(devices.find, request.devices)
+    return shared
+
+
+def _is_shared(path: Path) -> bool:
+    if path.is_socket() or path.is_char_device():
+        return True
+    # statfs(2) triggers an automount, which stat(2) does not.
+    os.statvfs(path)
+    return file_system_of(path) in _SHARED
 
 
 def describe(request: CheckTaskRequest, has_written: Callable[[str, int], bool]) -> CheckTaskResponse:

@@ -114,14 +114,14 @@ async def _plan(
         session.warn(warning)
     changes = planned.deploy_changes(made, stack, detach=options.detach, source=options.source, deployed_by=who())
     versions = {service.id: service.meta.version.index for service in existing.services.values()}
-    return made, changes, await first_refusal(session, stack.name, changes, versions)
+    return made, changes, await first_refusal(session, stack.name, changes, versions, is_deploy=not keep_objects)
 
 
 async def first_refusal(
-    session: Session, stack: str, changes: Sequence[StackChange], versions: dict[str, int]
+    session: Session, stack: str, changes: Sequence[StackChange], versions: dict[str, int], *, is_deploy: bool = False
 ) -> tuple[str, str, str] | None:
     """Return the first change that the managers would refuse, if any. `versions` maps service ids to versions."""
-    request = api.CheckChangesRequest()
+    request = api.CheckChangesRequest(deployed_stack=stack if is_deploy else "")
     for change in changes:
         if change.action == planned.CREATE or (change.kind == "service" and change.action in planned.WRITES):
             call = _request(change, versions.get(change.object_id, 0))

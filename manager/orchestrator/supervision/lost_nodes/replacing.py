@@ -18,7 +18,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import lease_of
-from flota.specs.volumes.writers import awaited_volume
+from flota.specs.volumes.writers import awaited_bind, awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.types_pb2 import TaskState
 
@@ -33,12 +33,13 @@ def has_several_replicas(service: Service) -> bool:
 
 
 def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
-    """Return the name of a volume that prevents replacing the service's tasks, or "" if there is none.
+    """Return a volume or bind source that prevents replacing the service's tasks, or "" if there is none.
 
     A replacement would lack the volume's data or be a second writer. An explicit lost-after on the service allows
     replacement anyway, unless the task has a lease. controllers/leases terminates tasks with a lease.
     """
-    mount = awaited_volume(service.spec, cluster.spec if cluster is not None else None)
+    swarm = cluster.spec if cluster is not None else None
+    mount = awaited_volume(service.spec, swarm) or awaited_bind(service.spec, swarm)
     is_leased = lease_of(service.spec.task.container.mounts) > 0
     return mount.source if mount is not None and (is_leased or not service.spec.lost_after.ByteSize()) else ""
 
@@ -106,7 +107,8 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
         return f"{name} is unreachable: the task is replaced when its lease of {lease:g} s has run out"
     if volume := _awaited_volume(service, cluster):
         source = expand(volume, task, node)
-        return f"{name} is unreachable: waiting for it, as the task is the only writer of volume {source}"
+        kind = "bind source" if source.startswith("/") else "volume"
+        return f"{name} is unreachable: waiting for it, as the task is the only writer of {kind} {source}"
     if at == math.inf:
         how = "removed, or made active and drained again" if node.status.drained_before else "drained or removed"
         return f"{name} is unreachable: no replacement task until the node is {how} (lost-after is never)"

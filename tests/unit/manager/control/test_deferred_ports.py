@@ -23,7 +23,7 @@ async def migrate(swarm, text):
     spec = text_format.Parse(
         f'annotations {{ name: "web" }} task {{ container {{ image: "web" }} }} {text} {PORT}', ServiceSpec()
     )
-    await swarm.do("", partial(services.create_service, may_defer_ports=True), spec)
+    await swarm.do("", partial(services.create_service, replaces_docker=True), spec)
 
 
 def is_published(cluster):

@@ -1,12 +1,14 @@
 """The homes of bind mounts, the search for their sources, and the warnings about them."""
 
 import asyncio
+import math
 from functools import partial
 
 import pytest
 
 from flota.manager.homes.placement import bind_homes, homes
 from flota.manager.homes.preflight import bind_sources
+from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after
 from flota.manager.volumes.tracking import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import STACK
@@ -34,6 +36,7 @@ from tests.unit.manager.volumes.objects import (
     Without,
     cases,
     changed,
+    cluster,
     ended,
     home,
     node,
@@ -43,6 +46,7 @@ from tests.unit.manager.volumes.objects import (
     service,
     store_with,
     task,
+    volume,
 )
 
 WRITER, READER = service("db", "/srv"), service("db", "/srv,ro")
@@ -55,15 +59,17 @@ RELEASE = ran("b", kind=Task.KIND_RELEASE_COMMAND)
 A_DOWN = node("a", state=DOWN)
 
 
-def having(node_ids, slow="", other_engine=""):
-    """Answer as nodes of which only these have /srv, and none has /missing."""
+def having(node_ids, slow="", other_engine="", local=""):
+    """Answer as nodes of which only these have /srv, and none has /missing. It is shared, except on `local`."""
 
     async def check(asked, checked):
         await asyncio.sleep(60 if asked.id in slow else 0)
         paths = {mount.source for mount in checked.spec.container.mounts if not mount.bind_create_source}
         if "/missing" in paths or ("/srv" in paths and asked.id not in node_ids):
             raise FailedPrecondition("no such path")
-        return CheckTaskResponse(has_other_engine=asked.id in other_engine)
+        return CheckTaskResponse(
+            has_other_engine=asked.id in other_engine, shared_sources=() if asked.id in local else paths
+        )
 
     return check
 
@@ -87,7 +93,8 @@ def having(node_ids, slow="", other_engine=""):
     own_slot=("a", PER_SLOT, ended("a", of=PER_SLOT), ended("b", of=PER_SLOT, slot=2)),
     created_by_stack=("c", CREATOR, OF_STACK),
     own_before_stack=("a", CREATOR, ON_A, OF_STACK),
-    not_created=("", changed(WRITER, spec__annotations__labels={STACK: "shop"}), OF_STACK),
+    renamed=("c", changed(WRITER, spec__annotations__labels={STACK: "shop"}), OF_STACK),
+    not_created=("", changed(WRITER, spec__annotations__labels={STACK: "shop"}), OF_STACK, service("shop_web", "/srv")),
     other_stack=("", CREATOR, changed(OF_STACK, service="blog_web")),
     other_path=("", CREATOR, changed(OF_STACK, path="/opt")),
     excluded_node=("", changed(CREATOR, spec__task__placement__constraints=["node.id!=c"]), OF_STACK),
@@ -134,6 +141,48 @@ async def test_a_task_goes_only_to_its_home_or_to_nodes_with_its_sources(expecte
         index = store.index
         await asyncio.sleep(6)
         assert store.index == index
+
+
+DEVICE = "path,volume-opt=type=none,volume-opt=o=bind,volume-opt=device=/srv"
+BOUND = volume("path", options={"type": "none", "o": "bind", "device": "/srv"})
+A_DRAINED = node("a", **DRAINED)
+
+
+@cases(
+    drained=(["a"], "bc", WRITER, A_DRAINED),
+    lost=(["a"], "bc", WRITER, A_DOWN, cluster(spec__lost_after__duration=15)),
+    removed=(["a"], "bc", WRITER, NO_NODE_A),
+    excluded=(["a"], "bc", service("db", "/srv", where="node.id!=a")),
+    one_shares_it=(["ac"], "b", WRITER, A_DRAINED),
+    named=(["ab"], "bc", service("db", "/srv", where="node.hostname==b")),
+    own_lost_after=(["abc"], "bc", changed(WRITER, spec__lost_after__duration=15), A_DRAINED),
+    never_lost=(["a"], "bc", changed(WRITER, spec__lost_after__never=True), A_DRAINED),
+    joined_again=(["ab"], "bc", WRITER, NO_NODE_A, node("b", description__hostname="a")),
+    recovered=(["ac"], "bc", WRITER, NO_NODE_A, cluster(recovery__nodes=[{"id": "a", "replacement_id": "c"}])),
+    device=(["a"], "bc", service("db", DEVICE), A_DRAINED),
+    shared_device=(["abc"], "", service("db", DEVICE), A_DRAINED),
+    device_of_a_cache=([], "bc", service("db", f"{DEVICE},on-loss=empty"), A_DRAINED),
+    created_device=(["a"], "bc", service("db", "path"), node("a", BOUND, **DRAINED)),
+    device_not_created_elsewhere=(["a"], "", service("db", "path"), node("a", BOUND, **DRAINED)),
+)
+@on_virtual_time
+async def test_a_writer_takes_another_nodes_own_directory_only_if_the_user_says_so(expected, given):
+    store = store_with(task("", of=given[1]), ON_A, *given[1:])
+    async with running(bind_tracker.BindTracker(store, CLOCK, having("abc", local=given[0]))):
+        assert allowed(store) == expected
+
+
+@cases(
+    writer=(math.inf, WRITER),
+    one_per_slot=(math.inf, PER_SLOT),
+    own_time=(5, changed(WRITER, spec__lost_after__duration=5)),
+    time_of_the_swarm=(20, WRITER, cluster(spec__lost_after__duration=20)),
+    reader=(15, READER),
+    no_data=(15, service("db", "/var/run/docker.sock", "/dev/ttyUSB0", "/etc/localtime")),
+    several_writers=(0, service("db", "/srv", replicas=2)),
+)
+def test_the_only_writer_of_a_bind_mount_waits_for_an_unreachable_node(expected, given):
+    assert lost_after(given[0], store_with(*given).cluster) == expected
 
 
 @on_virtual_time
