@@ -116,6 +116,7 @@ nav:
           - reference/clouds.md
       - Data:
           - reference/volumes.md
+          - reference/image-volumes.md
           - reference/volume-copies.md
           - reference/volume-import.md
           - reference/failing-disks.md

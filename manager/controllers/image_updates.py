@@ -17,6 +17,7 @@ from flota.manager.access.owners import caller_of
 from flota.manager.keyed_controller import KeyedController
 from flota.manager.operations import Operation, Operations, services, update_status
 from flota.manager.operations.decision_log import note
+from flota.manager.operations.image_volumes import FilesAtRisk
 from flota.manager.store import Event, ReadTables, StoreError, Transaction
 from flota.rpc.errors import FlotaError, OutOfSequence, PermissionDenied, Unavailable
 from flota.specs.ownership import STACK, queue_owner
@@ -24,7 +25,13 @@ from flota.specs.rollout.followed_images import digest_of, record_poll, skipped_
 from flota.specs.services.hooks import has_release_task
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import Service
-from flota.v1.releases_pb2 import SOURCE_FAULT_REGISTRY_LOGIN, SOURCE_FAULT_UNSPECIFIED, Gate, SourceFault
+from flota.v1.releases_pb2 import (
+    SOURCE_FAULT_FILES_AT_RISK,
+    SOURCE_FAULT_REGISTRY_LOGIN,
+    SOURCE_FAULT_UNSPECIFIED,
+    Gate,
+    SourceFault,
+)
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import UpdateStatus
 
@@ -187,6 +194,8 @@ class FollowedImages(KeyedController[_Tag | str]):
         except (Unavailable, OutOfSequence, StoreError):
             # A rollback is decided again with the next poll.
             return
+        except FilesAtRisk as failure:
+            error, fault = str(failure), SOURCE_FAULT_FILES_AT_RISK
         except FlotaError as failure:
             error = str(failure)
         if bool(error) != bool(service.followed_image.error) or fault != service.followed_image.fault:

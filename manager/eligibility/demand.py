@@ -40,6 +40,8 @@ class Binding:
     obstacle: str = ""
     # Whether the nodes have yet to say if they have it. Until then, placement has not failed.
     is_unchecked: bool = False
+    # Whether `volume` is the path of a VOLUME in the task's image.
+    is_image_volume: bool = False
 
     @property
     def is_path(self) -> bool:
@@ -48,6 +50,8 @@ class Binding:
     @property
     def what(self) -> str:
         """The storage's name in messages."""
+        if self.is_image_volume:
+            return f"its image's VOLUME {self.volume}"
         return f"{'bind source' if self.is_path else 'volume'} {self.volume}"
 
 

@@ -5,8 +5,9 @@ import json
 from collections.abc import Iterable, Iterator
 from posixpath import normpath
 
+from flota.manager.eligibility.demand import Binding
 from flota.manager.findings.change import Change
-from flota.manager.homes.placement import bind_homes
+from flota.manager.homes.placement import bind_homes, image_volumes
 from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
@@ -124,7 +125,8 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
     if before is None or after is None or after.spec.task.placement == before.spec.task.placement:
         return []
     # The task moves as soon as a selected node can take it, so a taken port or an affinity must not hide the loss.
-    if not written_storage(after.spec) or not any(placement_selects(after.spec, node) for node in tables.nodes):
+    has_data = written_storage(after.spec) or image_volumes.holder_of(after, tables) is not None
+    if not has_data or not any(placement_selects(after.spec, node) for node in tables.nodes):
         return []
     findings = []
     for task in tables.tasks.by("service", before.id):
@@ -139,6 +141,10 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
 def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -> Iterator[Finding]:
     """Describe the data that a replica writes on its node, and that does not follow it to another one."""
     hostname, mounts = node_name(node), task.spec.container.mounts
+    if ties := _image_volume_ties(tables, spec, task):
+        text = f"it does not start on another node, as its files in {ties[0].what} stay on {hostname}"
+        yield Finding(text, remedy="a named volume there makes them movable; --lost-after starts it without them")
+        return
     remedy = f"to keep the service with its data, constrain it to node.hostname=={hostname}"
     without = f"its tasks go on without the data on {hostname}"
     per_node = {mount.source for mount in forecast.per_node_volumes(spec, {}, tables) if not mount.volume_node_affinity}
@@ -161,6 +167,10 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
         yield _loss(f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy)
     for target in _anonymous_targets(task):
         yield _loss(f"the anonymous volume at {target} does not move: {without}", "keep data in a named volume")
+
+
+def _image_volume_ties(tables: ReadTables, spec: ServiceSpec, task: Task) -> list[Binding]:
+    return image_volumes.bindings(Task(service_id=task.service_id, slot=task.slot, spec=spec.task), tables)
 
 
 def replaced_in_place(task: Task) -> Iterator[Finding]:

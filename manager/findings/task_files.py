@@ -12,6 +12,7 @@ from flota.rpc.errors import FlotaError
 from flota.specs.findings import Finding, Severity
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job, is_outdated
+from flota.specs.volumes.image_volumes import ending_volumes
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskState
 
@@ -49,11 +50,11 @@ def _has_writable_copy(task: Task) -> bool:
 
 def _has_own_files(task: Task) -> bool:
     is_running = task.status.state == TaskState.TASK_STATE_RUNNING and is_wanted(task) and is_replica(task)
-    return is_running and bool(task.status.container.unmounted_volumes or _has_writable_copy(task))
+    return is_running and bool(ending_volumes(task.status.container) or _has_writable_copy(task))
 
 
 def _image_volumes(service: Service, task: Task) -> Iterator[Finding]:
-    for path in task.status.container.unmounted_volumes if has_one_replica(service.spec) else ():
+    for path in ending_volumes(task.status.container) if has_one_replica(service.spec) else ():
         text = f"its image has a VOLUME at {path}, whose files the replacement task will not have"
         yield Finding(text, Severity.DATA_LOSS, remedy=_REMEDY, service=service.spec.annotations.name, key="image")
 

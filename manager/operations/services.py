@@ -20,6 +20,7 @@ from flota.manager.homes.placement import lost_writers, shared_volumes
 from flota.manager.operations import gate_status, runs, update_status
 from flota.manager.operations.admission import check_enforceable, check_known_to_all, check_ports_free
 from flota.manager.operations.backup_targets import require_targets
+from flota.manager.operations.image_volumes import check_files_kept
 from flota.manager.operations.load import keep_scale, scale_rollback_target
 from flota.manager.operations.lookup import find
 from flota.manager.operations.lost_images import check_images_exist
@@ -267,6 +268,11 @@ def _with_spec(
             check_template_work(tx, changed.spec, stored)
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
+        goes_back = origin.is_stored or origin.is_rollback
+        if not goes_back:
+            check_files_kept(tx, stored, changed.spec)
+        if is_another(stored.spec.task, changed.spec.task):
+            changed.went_back = goes_back
     return changed
 
 
@@ -529,6 +535,7 @@ def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, 
     if gate_status.has_not_passed(stored, changed.spec):
         return update_service(tx, op, stored.id, changed.spec, origin=Origin.UNPASSED_VERSION)
     changed.defers_ports = defers_ports(stored) and changed.spec.stopped
+    changed.went_back = True
     _admit(tx, op, changed, stored, goes_back=True)
     if changed.spec.SerializeToString(deterministic=True) != earlier:
         # The spec resolves differently now, as when a secret was recreated, so the revision's old tasks are outdated.

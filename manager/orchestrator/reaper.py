@@ -11,6 +11,7 @@ from itertools import islice
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, seconds
 from flota.manager.eligibility.failures import FAILURES_COUNT_FOR
+from flota.manager.homes.placement import image_volumes
 from flota.manager.orchestrator.model.task_history import limit_for
 from flota.manager.orchestrator.moves.relocation import failed_to_move
 from flota.manager.orchestrator.update.verdicts import first_new_task
@@ -55,7 +56,9 @@ def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
     if service is not None and is_scheduled(service):
         # runs.py removes a scheduled job's tasks one run at a time.
         return []
-    needed = _still_needed(service, oldest_first) if service is not None else set()
+    keepers = image_volumes.needed_tasks(service, tables) if service is not None else set()
+    too_many = max(0, too_many - sum(task.id in keepers and not is_desired_to_run(task) for task in slot))
+    needed = _still_needed(service, oldest_first) | keepers if service is not None else set()
     # A terminated task that is still wanted must be kept, because its replacement has not been created yet.
     old = [
         task

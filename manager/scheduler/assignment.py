@@ -144,6 +144,8 @@ class Assigner:
                 outcome.unplaced.append((task.id, ""))
             elif task.node_id:
                 self._place_on_own_node(task, outcome)
+            elif self._place_with_image_volumes(task, outcome):
+                continue
             elif why := self._waits_to_stay(task, now):
                 self._waiting.append(task)
                 outcome.unplaced.append((task.id, why))
@@ -195,8 +197,18 @@ class Assigner:
             return ""
         self._join(group, task)
         with self._nodes.without(old.id):
-            stays = self._placement.best(group, now) is info
+            has_files = task.inherited_volumes.node_id == info.id and not first_refusal(group.demand, info, self._nodes)
+            stays = has_files or self._placement.best(group, now) is info
         return f"waits for task {old.id} to stop, to take its place on {node_name(info.node)}" if stays else ""
+
+    def _place_with_image_volumes(self, task: Task, outcome: Outcome) -> bool:
+        """Place a task on the node of the directories that it inherits, if it fits there. Return whether it did."""
+        attempt, left = Outcome(), task.inherited_volumes
+        if left.node_id and not task.moves and not left.starts_beside:
+            demand = replace(self.demand_of(task), despite_pressure=bool(left.held))
+            self._placement.place_on(task.id, demand, left.node_id, attempt)
+        outcome.placed += attempt.placed
+        return bool(attempt.placed)
 
     def _place_on_own_node(self, task: Task, outcome: Outcome) -> None:
         adds_nothing = task.former_node_id == task.node_id or task.HasField("job_iteration") or is_maintenance(task)

@@ -235,7 +235,7 @@ class Scheduler(WatchLoop):
         return tasks
 
     def _retry_tasks_with_mounts(self, now: float) -> None:
-        ids = [task.id for task in self._stuck.values() if task.spec.container.mounts]
+        ids = [task.id for task in self._stuck.values() if _has_storage(task)]
         self._waiting |= {task_id: self._stuck.pop(task_id) for task_id in ids}
         self._bindings_changed = False
         self._storage_retried_at = now
@@ -425,11 +425,15 @@ class Scheduler(WatchLoop):
         return True
 
 
+def _has_storage(task: Task) -> bool:
+    return bool(task.spec.container.mounts or task.inherited_volumes.directories or task.status.container.kept_volumes)
+
+
 def _may_change_bindings(event: Event) -> bool:
     """Whether the event may change which nodes have the storage of a pending task."""
     match event.object, event.old:
         case Task() as task, _ if was_assigned(task):
-            return bool(task.spec.container.mounts)
+            return _has_storage(task)
         case Task() as task, old:
             # The scheduler's own explanation must not cause another attempt.
             return isinstance(old, Task) and old.desired_state != task.desired_state

@@ -79,6 +79,16 @@ class Log:
 
 
 @dataclass(frozen=True)
+class ImageVolumes:
+    """What becomes of the VOLUMEs that are empty in an image. A container's creation fills it (image_volumes.py)."""
+
+    # As `ContainerStatus.kept_volumes`.
+    kept: dict[str, str] = field(default_factory=dict)
+    # The paths that are a part of the mount above them.
+    merged: set[str] = field(default_factory=set)
+
+
+@dataclass(frozen=True)
 class Container:
     """Everything that is needed to create a container."""
 
@@ -104,6 +114,9 @@ class Container:
     volume_data: Mapping[int, Path] = field(default_factory=dict)
     # The ID of the container whose anonymous volumes this one uses; empty for its own.
     volumes_from: str = ""
+    image_id: str = ""
+    # It is shared with the container's `pre_start` steps.
+    image_volumes: ImageVolumes = field(default_factory=ImageVolumes)
 
     @property
     def id(self) -> str:

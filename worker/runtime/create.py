@@ -8,6 +8,7 @@ monitor it.
 """
 
 import asyncio
+import copy
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,6 +23,7 @@ from flota.base.threads import Threads
 from flota.model.task_states import task_name
 from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.specs.rules.mounts import fault_of_options
+from flota.specs.volumes.image_volumes import NAMED
 from flota.v1.types_pb2 import Mount
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
@@ -32,6 +34,7 @@ from flota.worker.runtime import (
     engine_socket,
     entrypoint,
     host_options,
+    image_volumes,
     monitor,
     mount_config,
     mount_points,
@@ -93,7 +96,8 @@ class Maker:
         write_bundle = partial(self._write_bundle, container, paths)
         replaces_passwd = any(file.path == mounted_passwd.PATH for file in container.files)
         async with self._limiter.slot():
-            if not (container.task.spec.container.mounts or container.image.volumes or replaces_passwd):
+            has_volumes = container.image.volumes or container.task.inherited_volumes.directories
+            if not (container.task.spec.container.mounts or has_volumes or replaces_passwd):
                 config, fault = await self.mounter.call(lambda: write_bundle(*assemble(), []))
                 return await self._finish(container, paths, config, fault), False
             account, own = await self.mounter.call(assemble)
@@ -185,7 +189,9 @@ class Maker:
 
     async def _wanted_mounts(self, container: Container, paths: ContainerPaths, account: Account) -> list[HostMount]:
         """The spec's mounts, and an anonymous volume for each one that the image declares."""
-        spec = container.task.spec.container
+        spec, plan = container.task.spec.container, container.image_volumes
+        if container.task.service_id and not container.volumes_from:
+            await in_thread(image_volumes.choose, container, paths, self._places(paths))
         result = []
         for number, mount in enumerate(spec.mounts):
             if mount.type == Mount.TYPE_BIND:
@@ -197,12 +203,17 @@ class Maker:
                 result.append(await self._image(container, mount, paths, number, account))
             else:
                 result.append(await self._volume(container, mount, paths, number, account))
-        taken = {one.target for one in result}
+        if plan.merged:
+            await in_thread(image_volumes.make_merged, container, paths, result)
+        taken = {one.target for one in result} | plan.merged
         for number, path in enumerate(container.image.volumes, len(result)):
             if path not in taken:
-                mount = Mount(type=Mount.TYPE_VOLUME, target=path)
+                mount = Mount(type=Mount.TYPE_VOLUME, target=path, source=plan.kept.get(path, "").partition(NAMED)[2])
                 result.append(await self._volume(container, mount, paths, number, account))
         return result
+
+    def _places(self, paths: ContainerPaths) -> image_volumes.Places:
+        return image_volumes.Places(paths.state.parent, self.volumes.directory)
 
     def _bind(self, mount: Mount) -> HostMount:
         return mount_config.bind(engine_socket.redirected(mount, self.docker_socket))
@@ -239,12 +250,21 @@ class Maker:
             await to_the_end(asyncio.to_thread(project_mounts.give_files, part, account, users))
         return mount_config.directory(mount, str(part), read_only=not writes)
 
+    def _is_replacing_files(self, container: Container, paths: ContainerPaths, mount: Mount) -> bool:
+        former = container.task.inherited_volumes.directories.get(mount_config.target(mount.target), NAMED)
+        return not former.startswith(NAMED) and image_volumes.holds_files(self._places(paths).data(former))
+
     async def _volume(
         self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account
     ) -> HostMount:
         users = self._users_of(container)
         content = rootfs_paths.resolve(paths.rootfs, mount_config.target(mount.target))
+        kept = container.image_volumes.kept.get(mount_config.target(mount.target))
         if mount.source:
+            if kept:
+                # The volume gets the files of the VOLUME's former directory, not those of the image.
+                mount = copy.deepcopy(mount)
+                mount.volume_nocopy |= await in_thread(self._is_replacing_files, container, paths, mount)
             data = await self.volumes.use(
                 container.id, mount, content, users, new_options=bool(container.task.service_id)
             )
@@ -260,11 +280,13 @@ class Maker:
                 await copy_up(content, data, users)
         else:
             data = paths.state.with_name(container.volumes_from or container.id) / "volumes" / str(number) / "_data"
-            has_data = await in_thread(exists, data)
-            await in_thread(data.mkdir, parents=True, exist_ok=True)
-            await in_thread(data.chmod, 0o755)
-            if not mount.volume_nocopy and not has_data:
-                await copy_up(content, data, users)
+            if kept:
+                data = self._places(paths).data(kept)
+            if not await in_thread(exists, data):
+                await in_thread(data.mkdir, parents=True)
+                await in_thread(data.chmod, 0o755)
+                if not mount.volume_nocopy:
+                    await copy_up(content, data, users)
         if DATA_FOLDER in mount.volume_labels:
             writer = None if mount.read_only else account
             await network_shares.call(data, partial(project_mounts.prepare_data_folder, data, mount, writer))

@@ -32,6 +32,7 @@ from flota.base.files.path_checks import exists
 from flota.base.threads import Threads
 from flota.base.timer_alignment import aligned
 from flota.specs.limits import CGROUP_REMEDY
+from flota.specs.volumes.image_volumes import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
@@ -44,6 +45,7 @@ from flota.worker.runtime import (
     cdi,
     cgroup_tuning,
     debug_target,
+    image_volumes,
     limits,
     machine,
     mounts,
@@ -83,6 +85,7 @@ from flota.worker.runtime.usage import Gauges
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.watchdogs import Watchdogs
 from flota.worker.runtime.workspace import Workspace
+from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.store import Volumes
 
 _log = structlog.get_logger("runtime")
@@ -287,6 +290,28 @@ class Runtime:
     def has_written(self, container_id: str, number: int) -> bool:
         """Whether the container has changed files in its image mount with this index. Blocks."""
         return project_mounts.has_writes(self._directories.paths(container_id), number)
+
+    def holds_files(self, directory: str) -> bool:
+        """Whether a directory of `ContainerStatus.kept_volumes` holds files. Blocks. Raises OSError, BadContainer."""
+        return image_volumes.holds_files(self._kept_data(directory))
+
+    def kept_volumes(self, task: Task) -> dict[str, str]:
+        """The `ContainerStatus.kept_volumes` of a container from an earlier release. Blocks. Raises OSError."""
+        return image_volumes.of_running(task, self._directories.paths(task.id))
+
+    async def fill_volume(self, volume: str, directory: str) -> None:
+        """Copy one directory of `ContainerStatus.kept_volumes` into another, a named volume. Raises ContainerError."""
+        source, target, name = self._kept_data(directory), self._kept_data(volume), volume.removeprefix(NAMED)
+        try:
+            async with self.volumes.lock(name):
+                if await self._in_thread(image_volumes.would_hide, source, target):
+                    raise BadContainer(f"volume {name} has files, which would hide those of the image's VOLUME")
+                await copy_up(source, target)
+        except OSError as error:
+            raise ContainerError(f"volume {name} could not be filled: {error}") from None
+
+    def _kept_data(self, directory: str) -> Path:
+        return image_volumes.Places(self._directories.states, self.volumes.directory).data(directory)
 
     def anonymous_volumes(self, container_id: str) -> Path:
         """The directory of the container's anonymous volumes, which are kept as long as its log."""

@@ -10,7 +10,7 @@ means that the worker stops: the container runs on, and a controller of the next
 A task that crashes while no manager answers is restarted in place (restart_in_place.py).
 
 Adoption is in adoption.py, the container in program.py, the status in status.py, readiness in readiness/, hooks in
-hooks.py, config updates in config_renewal.py, and the signals of a stop in teardown.py.
+hooks.py, config updates in config_renewal.py, VOLUMEs in kept_volumes.py, and the signals of a stop in teardown.py.
 The controller never decides the desired state or talks to managers: its `Owner` receives every status.
 """
 
@@ -57,6 +57,7 @@ from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.download_progress import DownloadProgress
 from flota.worker.tasks.hooks import POST_START_TIMEOUT, STEP_SUFFIX, HookFailed, run_commands
+from flota.worker.tasks.kept_volumes import KeptVolumes
 from flota.worker.tasks.program import Program
 from flota.worker.tasks.readiness import ReadinessMonitor, check_of
 from flota.worker.tasks.readiness.health import Unhealthy
@@ -144,6 +145,7 @@ class Controller:
             lambda: self.task, parts, lambda: self.status, self._status.observe, is_adopted=adoption is Adoption.RUNNING
         )
         self._downloads = DownloadProgress(asyncio.get_running_loop().time, self._status.observe_download)
+        self._volumes = KeptVolumes(lambda: self.task, parts.containers, self._status)
         self._configs = ConfigRenewal(lambda: self.task, parts)
         self._teardown = Teardown(task.id, parts, found.container is not None, lambda: owner.record_ending(self))
         self._in_place = RestartInPlace(
@@ -446,7 +448,7 @@ class Controller:
         await self._program.remove_unfinished_container()
         self._configs.mark_current()
         with observing(self._downloads.note):
-            await self._program.prepare(self.task)
+            await self._program.prepare(self.task, self.status)
 
     # Start. Each step returns an outcome if the task has ended in it.
 
@@ -454,13 +456,17 @@ class Controller:
         with self._readiness.resolving_itself(self.prepared):
             async with self._readiness.listening.starting():
                 await self._owner.recorded()
-                return await self._launch() or await self._post_start_once() or await self._until_ready()
+                if (outcome := await self._launch()) is not None:
+                    return outcome
+                async with self._volumes.following(self.prepared):
+                    return await self._post_start_once() or await self._until_ready()
 
     async def _launch(self) -> Outcome | None:
         """Run the `pre_start` steps and start the program, unless it has been started."""
         if self._program.is_launched:
             return None
         await self._until_allowed_to_start()
+        await self._volumes.take_over(self.prepared)
         if (outcome := await self._pre_start()) is not None:
             return outcome
         try:
@@ -531,7 +537,8 @@ class Controller:
     async def _watch(self) -> Outcome:
         with self._readiness.resolving_itself(self.prepared):
             writes = following_writes(self.task, self._parts.containers, self._status.observe_write)
-            async with self._configs.enabled(), self._readiness.following_ports(self._status.observe_ports), writes:
+            ports = self._readiness.following_ports(self._status.observe_ports)
+            async with self._configs.enabled(), ports, writes, self._volumes.following(self.prepared):
                 exit = await self._readiness.until_exit(self.prepared, restarted=bool(self._in_place.history))
         return outcome_of(exit)
 
@@ -575,6 +582,7 @@ class Controller:
             outcome = Outcome(FAILED, "failed", f"{outcome.error}; {STUCK}" if outcome.error else STUCK)
             if self.clients is not None:
                 self.clients.stuck.set()
+        await self._volumes.check_at_end()
         with self._parts.endings.one():
             await self._teardown.leave_networks()
             self._status.observe_end(outcome)

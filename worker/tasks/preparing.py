@@ -17,7 +17,7 @@ from flota.v1.specs_pb2 import Hook
 from flota.v1.types_pb2 import Mount
 from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.log_config import Order, order_of
-from flota.worker.runtime.container import BadContainer, Container, Log, PlacedFile
+from flota.worker.runtime.container import BadContainer, Container, ImageVolumes, Log, PlacedFile
 from flota.worker.tasks.dependencies import Image, TaskDependencies
 from flota.worker.tasks.hooks import STEP_LOG_SIZE, STEP_SUFFIX, step_task
 from flota.worker.tasks.log_driver import log_of
@@ -39,8 +39,11 @@ async def prepare_with_steps(
     volume_data: Mapping[int, Path] | None = None,
     *,
     restarts_in_place: bool = False,
+    kept_volumes: Mapping[str, str] | None = None,
 ) -> tuple[PreparedTask, list[Container]]:
     """Create the task's container (for `volume_data`, see Container). After a failure the caller must clean up.
+
+    `kept_volumes` are the directories that an earlier container of the task has had.
 
     For `steps`, the images are fetched and the containers are configured but not created. Raises ContainerError,
     OverlayError, FlotaError. Some errors are permanent, such as BadContainer, BadAddress and ImageNotFound.
@@ -76,7 +79,6 @@ async def prepare_with_steps(
     of_steps = {step.image: await provide(step.image) for step in steps if step.image}
     prepared = decide(task, image.id, image.config)
     prepared.image_warning = "; ".join(filter(None, warnings))
-    prepared.hidden_volumes.extend(hidden_volumes(container.mounts, image.config.volumes))
     prepared.unmounted_volumes.extend(unmounted_volumes(container.mounts, image.config.volumes))
     prepared.node_volume_names.update(node_volume_names(task, wanted))
     if task.HasField("one_off") and not container.command:
@@ -112,6 +114,8 @@ async def prepare_with_steps(
         parts.keeps_input or (task.one_off.attached and container.tty),
         parts.options,
         volume_data or {},
+        image_id=image.id,
+        image_volumes=ImageVolumes(dict(kept_volumes or {})),
     )
     described = [
         await parts.payloads.expanding(task, partial(_step, task, step, of_steps.get(step.image, image), main, parts))
@@ -120,6 +124,10 @@ async def prepare_with_steps(
     if task.HasField("one_off") and parts.free_spare_space is not None:
         await parts.free_spare_space()
     has_new_volume = await parts.containers.create(main)
+    prepared.knows_kept_volumes = True
+    prepared.kept_volumes.update(main.image_volumes.kept)
+    apart = (path for path in image.config.volumes if path not in main.image_volumes.merged)
+    prepared.hidden_volumes.extend(hidden_volumes(container.mounts, apart))
     prepared.checks_early = not may_have_run and checks_early(task, prepared.healthcheck, has_new_volume=has_new_volume)
     return prepared, described
 
@@ -138,6 +146,7 @@ def _step(task: Task, step: Hook, image: Image, main: Container, parts: TaskDepe
         Log(size=STEP_LOG_SIZE),
         mounted=main.mounted,
         volumes_from=task.id,
+        image_volumes=main.image_volumes,
     )
 
 

@@ -7,6 +7,7 @@ import signal
 
 from flota.specs.services.hooks import steps_of
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import Container
 from flota.worker.tasks.adoption import Adoption, Found
 from flota.worker.tasks.dependencies import TaskDependencies
@@ -47,10 +48,11 @@ class Program:
         self.eviction = ""
         await self._parts.containers.remove(self._id, keep_log=True)
 
-    async def prepare(self, task: Task, *, restarts_in_place: bool = False) -> None:
+    async def prepare(self, task: Task, status: TaskStatus, *, restarts_in_place: bool = False) -> None:
         """Create the container. Raises the errors of `prepare_with_steps`."""
+        kept = status.container.kept_volumes
         self.prepared, self._steps = await prepare_with_steps(
-            task, self._parts, steps_of(task), restarts_in_place=restarts_in_place
+            task, self._parts, steps_of(task), restarts_in_place=restarts_in_place, kept_volumes=kept
         )
 
     async def run_steps(self) -> None:

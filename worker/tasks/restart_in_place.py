@@ -86,7 +86,7 @@ class RestartInPlace:
         await self.program.remove_ended_container()
         self.teardown.forget_stop()
         self.configs.mark_current()
-        await self.program.prepare(self.task(), restarts_in_place=True)
+        await self.program.prepare(self.task(), self.status.current, restarts_in_place=True)
         await self.program.run_steps()
         self.crash = None
         self.readiness.forget_health()

@@ -4,7 +4,7 @@ A reported status is never modified, and the state never goes back. This module 
 """
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from flota.model.ids import container_id
@@ -64,6 +64,10 @@ class StatusTracker:
         status.timestamp.FromNanoseconds(self._now_ns())
         if cause is not None:
             status.causes.append(cause)
+        if known.container.kept_volumes:
+            _describe_volumes(
+                status, known.container.kept_volumes, known.container.held_volumes, known.container.image_id
+            )
         if facts.is_launched:
             _describe_program(status, known, facts, is_unhealthy=unhealthy or unready)
         if facts.prepared is not None:
@@ -101,9 +105,22 @@ class StatusTracker:
             status.container.written_paths.append(path)
             self._report(status)
 
+    def observe_volumes(self, kept: Mapping[str, str], held: Iterable[str], image_id: str) -> None:
+        """Report the directories of the image's VOLUMEs, and which of them hold files."""
+        status = copy.deepcopy(self.current)
+        _describe_volumes(status, kept, held, image_id)
+        if status != self.current:
+            self._report(status)
+
     def _report(self, status: TaskStatus) -> None:
         self.current = status
         self._changed()
+
+
+def _describe_volumes(status: TaskStatus, kept: Mapping[str, str], held: Iterable[str], image_id: str) -> None:
+    status.container.kept_volumes.update(kept)
+    status.container.held_volumes[:] = held
+    status.container.image_id = image_id
 
 
 def _describe_program(status: TaskStatus, known: TaskStatus, facts: TaskFacts, *, is_unhealthy: bool) -> None:

@@ -260,7 +260,8 @@ class Tasks:
         or a stopping writer of the same volumes. A start-first or waking task waits only if it has writable mounts.
         """
         task = successor.task
-        writes = written_mounts(task.spec.container.mounts)
+        takes_over = task.inherited_volumes.directories and not task.inherited_volumes.starts_beside
+        writes = written_mounts(task.spec.container.mounts) or takes_over
         if not task.service_id or not (writes or (task.replaces and not task.on_trial)):
             return None
         for other in self._controllers.values():

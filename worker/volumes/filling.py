@@ -16,6 +16,7 @@ from flota.worker.volumes import storage_markers
 from flota.worker.volumes.copy_up import has_data
 
 _COPY_UP = "flota.worker.volumes.copy_up"
+_MARKER = "filling"
 _COPY_LIMIT = 3600.0
 
 
@@ -24,7 +25,7 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
 
     `users` is the container's user namespace. An interrupted copy is completed, unless other files have appeared.
     """
-    marker = data.parent / "filling"
+    marker = data.parent / _MARKER
     token = await network_shares.call(data, partial(_begin_filling, content, data, marker))
     if not token:
         return
@@ -38,6 +39,11 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
     if done.code != 0:
         raise ContainerError(f"the image's content could not be copied into {data}: {done.output}")
     await in_thread(marker.unlink)
+
+
+def is_being_filled(data: Path) -> bool:
+    """Whether a copy into the directory has begun and not ended. Blocks."""
+    return exists(data.parent / _MARKER)
 
 
 def note_seed(content: Path, data: Path) -> None:

@@ -88,6 +88,11 @@ def awaits_ports(task: Task) -> bool:
     return task.status.state == _STARTING and task.status.container.awaits_ports
 
 
+def has_passed_trial(task: Task) -> bool:
+    """False for a start-first replacement that has not taken over its slot, also after it has ended."""
+    return not task.on_trial
+
+
 def is_last_resort(task: Task) -> bool:
     """Whether a starting replica gets traffic while its service has no ready task."""
     return (

@@ -135,6 +135,8 @@ def survey_in_steps(service: Service, tasks: Iterable[Task], nodes: Nodes) -> St
     job, places = is_job(service), dict[int | str, list[Task]]()
     for task in tasks:
         is_current = not job or task.job_iteration.index == service.job_status.iteration.index
+        # After a scale-down, a stopped task may stay stored for the files in its image's VOLUME.
+        is_current &= is_desired_to_run(task) or is_global(service) or job or not _was_scaled_away(service, task)
         if is_current and task.desired_state != _REMOVE and is_replica(task):
             places.setdefault(place_of(task), []).append(task)
         yield
@@ -146,6 +148,10 @@ def survey_in_steps(service: Service, tasks: Iterable[Task], nodes: Nodes) -> St
         return (yield from _on_nodes(service, slots, nodes))
     desired = service.spec.replicated_job.total_completions if job else replicas_of(service)
     return Survey(list(slots.values()), desired, [])
+
+
+def _was_scaled_away(service: Service, task: Task) -> bool:
+    return task.slot > replicas_of(service) and (not replicas_of(service) or bool(task.status.container.kept_volumes))
 
 
 def _on_nodes(service: Service, slots: dict[int | str, Slot], nodes: Nodes) -> Steps[Survey]:

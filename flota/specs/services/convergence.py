@@ -26,7 +26,6 @@ from flota.specs.rollout.slots import (
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled, reason
 from flota.specs.services.task_warnings import (
     about_closed_ports,
-    about_image_volumes,
     about_killed,
     about_placement,
     was_killed,
@@ -240,7 +239,6 @@ class Convergence:
         """Return warnings about what a successful wait has skipped, and about programs that misbehaved."""
         texts = [*self.rollout.skipped, *about_killed(self._killed, self.nodes)]
         if self.goal is Goal.STABLE and self.rollout.phase == Rollout.PHASE_SUCCEEDED:
-            texts += about_image_volumes(self.service, self._survey.slots)
             texts += about_closed_ports(self.service, self._survey.slots, self.nodes)
         return [f"service {self.service.spec.annotations.name}: {text}" for text in texts]
 

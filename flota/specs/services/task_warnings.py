@@ -4,13 +4,10 @@ import signal
 from collections.abc import Iterable, Iterator, Sequence
 
 from flota.model.routes.route_order import backend_port
-from flota.specs.ownership import STACK
 from flota.specs.rollout import status
 from flota.specs.rollout.lifecycle import Phase, classify, lacks_listed_port
 from flota.specs.rollout.port_hints import port_hint
 from flota.specs.rollout.slots import Nodes, Slot, name_of
-from flota.specs.services.replicas import has_one_replica
-from flota.specs.services.service_tasks import is_job
 from flota.specs.status_phrases import causes_of
 from flota.specs.syntax.units import NANO, format_size
 from flota.specs.wording import PLACEMENT_HINT
@@ -74,18 +71,6 @@ def about_open_ports(service: Service, task: Task, closed: int) -> str:
         if port.target_port == closed and (swapped := port.published_port) in others:
             return f"it listens on port {swapped}, so write {closed}:{swapped} (published port first)"
     return f"it listens on port {', '.join(map(str, others[:_MAX_NAMED_PORTS]))}" if others else ""
-
-
-def about_image_volumes(service: Service, slots: Iterable[Slot]) -> Iterator[str]:
-    """Warn if a stack's new service keeps files in an image's VOLUME. Only its task knows the image."""
-    is_new = STACK in service.spec.annotations.labels and not service.HasField("previous_spec")
-    if is_new and has_one_replica(service.spec) and not is_job(service):
-        running = (slot.task for slot in slots if slot.task.status.state == TaskState.TASK_STATE_RUNNING)
-        if paths := sorted({path for task in running for path in task.status.container.unmounted_volumes}):
-            yield (
-                f"its image has a VOLUME at {', '.join(paths)}, whose files an update does not keep; "
-                "mount a named volume there"
-            )
 
 
 def _open_ports(task: Task) -> set[int]:

@@ -18,6 +18,7 @@ from flota.manager.homes.placement import (
     common_homes,
     empty_starts,
     external_volumes,
+    image_volumes,
     lost_volumes,
     lost_writers,
     recovered_volumes,
@@ -147,6 +148,8 @@ def followed_volumes(task: Task, tables: ReadTables) -> Iterator[tuple[Service, 
 
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
     """Whether the task's mounts affect its placement, through a current or future home node or through a binding."""
+    if image_volumes.bindings(task, tables):
+        return True
     return bool(task.spec.container.mounts) and (
         any(followed_volumes(task, tables))
         or any(external_bindings(task, tables))
@@ -367,9 +370,10 @@ def waits(task: Task, tables: ReadTables) -> Iterator[lost_volumes.Wait]:
 
 def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
     """Return the allowed nodes for each volume and bind mount that binds the task."""
+    of_image = tuple(image_volumes.bindings(task, tables))
     if not task.spec.container.mounts:
-        return ()
-    volumes = volume_bindings(task, tables)
+        return of_image
+    volumes = (*of_image, *volume_bindings(task, tables))
     return (*volumes, *bind_homes.bindings(task, volumes, tables)) or tuple(bind_placement.bindings(task, tables))
 
 
@@ -426,7 +430,7 @@ def loss_rule(name: str, mount: Mount, service: Service, writers: list[str], tab
 
 def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
     """Return `demand` with the task's bindings added. A volume's home overrides its `affinity=node` option."""
-    if not task.spec.container.mounts:
+    if not task.spec.container.mounts and not image_volumes.bindings(task, tables):
         return demand
     followed = {name for _, name, _, _ in followed_volumes(task, tables)}
     others = tuple(name for name in demand.volumes if name not in followed)

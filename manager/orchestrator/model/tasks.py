@@ -10,7 +10,7 @@ from typing import TypeAlias
 from flota.manager.availability import availability, awaits_reboot, is_given_up, is_restarting
 from flota.manager.clock import timestamp
 from flota.manager.operations.decision_log import ORCHESTRATOR, note
-from flota.model import log_drivers
+from flota.model import features, log_drivers
 from flota.model.ids import new_id
 from flota.model.networks.network_options import STABLE_ADDRESS_OPTION
 from flota.model.networks.target_ports import target_ports_of
@@ -20,6 +20,7 @@ from flota.specs.constraints import affinities_of
 from flota.specs.rollout.lifecycle import is_down, occupies_node, was_assigned
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
+from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import slice_ends_in
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
@@ -61,6 +62,8 @@ def new_task(
         keeps_affinities=bool(affinities_of(service.spec.task.placement.constraints)),
         in_stack_cgroup=True,
     )
+    if task.spec.container.mounts and has_one_replica(service.spec):
+        task.merges_image_volumes = features.supports(cluster, features.KEPT_DATA)
     if service.image_limits:
         task.image_limits.update(service.image_limits)
     set_state(task, TaskState.TASK_STATE_NEW, "created", now)

@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable
 from flota.manager.availability import awaits_reboot
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
+from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.decision_log import MOVE, short
 from flota.manager.operations.update_status import has_failed, is_paused
 from flota.manager.orchestrator.model.decisions import Decision, Key, Slot, World
@@ -82,7 +83,8 @@ def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> 
     new = new_replacement_task(service, old, world, why, MOVE)
     new.node_id = node_id
     new.moves = True
-    return replacement.begin(new, old, [old], world, why, start_first=starts_first(service))
+    start_first = starts_first(service) and not image_volumes.bindings(old, world.tables)
+    return replacement.begin(new, old, [old], world, why, start_first=start_first)
 
 
 def _leaving_tasks(service: Service, slots: Iterable[Slot], world: World) -> list[tuple[Slot, Task]]:

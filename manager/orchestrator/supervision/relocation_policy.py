@@ -6,6 +6,7 @@ from itertools import chain
 from flota.manager.availability import awaits_reboot
 from flota.manager.eligibility.demand import followed_volumes, host_ports
 from flota.manager.eligibility.eligibility import why_excluded
+from flota.manager.homes.placement import image_volumes
 from flota.manager.homes.placement.homes import binding_homes, bindings
 from flota.manager.orchestrator.model.tasks import is_active, must_leave
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
@@ -51,7 +52,7 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
         return False
     if node.description.shutting_down:
         is_up = (not is_down(other) for other in _other_nodes(node, tables))
-        return starts_first(service) and any(is_up)
+        return starts_first(service) and any(is_up) and not image_volumes.bindings(task, tables)
     if is_away(node):
         # The node is unreachable, so the task cannot be stopped first.
         return starts_first(service)
@@ -116,7 +117,10 @@ def _can_move(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
     """Whether the task could move from `node` to `other`, ignoring CPU and memory."""
     if why_excluded(task, other, tables, any_size=True):
         return False
-    if any(other.id not in binding.node_ids for binding in bindings(task, tables)):
+    # A task with files in its image's VOLUME runs on while its successor waits, except before a reboot.
+    runs_on = must_leave(node) or bool(task.evicted)
+    ties = (binding for binding in bindings(task, tables) if not (binding.is_image_volume and runs_on))
+    if any(other.id not in binding.node_ids for binding in ties):
         return False
     bound = followed_volumes(task)
     here, there = ({volume.name for volume in host.description.volumes} for host in (node, other))

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
+from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.decision_log import MOVE, UPDATE, short
 from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.tasks import is_gone, is_shutting_down, with_desired_state, with_traffic
@@ -42,6 +43,8 @@ def begin(new: Task, old: Task, live: Iterable[Task], world: World, why: str, *,
     is_restarting = old.desired_state == _READY and not old.standby and not is_terminal(old)
     is_kept = (old.desired_state == _RUNNING or is_restarting) and was_assigned(old)
     new.on_trial = start_first and (new.moves or may_get_traffic(old))
+    if start_first and new.HasField("inherited_volumes"):
+        new.inherited_volumes.starts_beside = True
     new.standby = is_kept and new.desired_state == _READY
     stopped = (task for task in live if task is not old or not is_kept)
     return Group(new.service_id, create=[new], update=[*_shut_down(stopped, new, world, why)])
@@ -49,7 +52,15 @@ def begin(new: Task, old: Task, live: Iterable[Task], world: World, why: str, *,
 
 def may_stop_first(new: Task, others: Collection[Task], world: World) -> bool:
     """Whether `new` is certain to start once `others` have stopped."""
-    return has_place(new) and not awaits_images(new, others, world) and not _tries_volumes(new, others)
+    is_checking = _tries_volumes(new, others) or _checks_inheritance(new, others)
+    return has_place(new) and not awaits_images(new, others, world) and not is_checking
+
+
+def _checks_inheritance(new: Task, others: Iterable[Task]) -> bool:
+    """Whether the node may still reject an update's task, as it would not take over the files in a VOLUME."""
+    left = new.inherited_volumes
+    is_checked = bool(left.directories and left.image_id) and new.node_id == left.node_id
+    return is_checked and not is_prepared(new) and any(map(is_started_and_wanted, others))
 
 
 def hand_over(new: Task, others: Iterable[Task], world: World, why: str) -> list[Group]:
@@ -102,6 +113,8 @@ def _tries_volumes(new: Task, others: Iterable[Task]) -> bool:
 def begin_update(service: Service, slot: Slot, world: World, *, start_first: bool) -> Group:
     """Begin to replace the slot's tasks by one of the service's current version."""
     old = max(slot.live, key=lambda task: (task.status.state if not is_terminal(task) else -1, not task.on_trial))
+    # An update that would run start-first beside such files is refused, but a rollback is not.
+    start_first &= not image_volumes.paths_at_risk(image_volumes.holder_of(service, world.tables), service.spec.task)
     versions = f"spec version {old.spec_version.index} → {service.spec_version.index}"
     why = f"replaces {short(old.id)}: {versions}, {'start-first' if start_first else 'stop-first'}"
     new = new_slot_task(service, slot.key, world, _RUNNING if start_first else _READY, why, UPDATE)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from flota.manager.availability import is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
+from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.decision_log import ORCHESTRATOR, RESTART, short
 from flota.manager.operations.update_status import has_failed
 from flota.manager.orchestrator.model.decisions import Decision, Key, MayStop, Slot, World
@@ -243,6 +244,8 @@ def _restart(service: Service, slot: Slot, task: Task, world: World) -> Group:
     message = f"{short(task.id)} {why}; {restarts_in_words(task, slot.tasks, world.now)}"
     successor = new_replacement_task(service, task, world, message, RESTART)
     successor.on_trial = task.on_trial
+    if task.inherited_volumes.starts_beside and any(map(is_desired_to_run, slot.others(task))):
+        successor.inherited_volumes.starts_beside = True
     successor.failed_move = has_failed_move(service, task)
     schedule(successor, task, world.now, slot.tasks)
     return Group(service.id, create=[successor], update=[stopped])
@@ -269,6 +272,11 @@ def new_slot_task(service: Service, key: Key, world: World, desired: Desired, wh
     """Create a task for a slot. `why` is added to its decision log."""
     number, node_id = (key, "") if isinstance(key, int) else (0, key)
     task = new_task(world.cluster, service, number, node_id, desired, world.now, world.rng, why, by)
+    # Further replicas must see what a single one has written below its mount.
+    task.merges_image_volumes |= any(other.merges_image_volumes for other in world.in_slot(service.id, 1))
+    if is_replica(task) and image_volumes.is_covered(service, world.tables):
+        stored = world.tables.services.get(service.id) or service
+        task.inherited_volumes.CopyFrom(image_volumes.inheritance(stored, task.spec, world.tables))
     if not is_job(service):
         task_ports.set_ports(task, service, world)
     return task

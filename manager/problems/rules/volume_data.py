@@ -16,6 +16,7 @@ from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.syntax.pairs import join_fields
+from flota.specs.volumes.image_volumes import ending_volumes
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
 from flota.v1.types_pb2 import ContainerStatus, NodeAvailability, NodeState, TaskState
 
@@ -55,8 +56,8 @@ HIDDEN = Code(
     "volume-hidden",
     "copies",
     WARNING,
-    meaning="The image declares a `VOLUME` below a mount's target, so an anonymous volume covers that part of the "
-    "mount. What the task writes there is not backed up or copied, and a replacement task starts without it.",
+    meaning="The image declares a `VOLUME` below a mount's target that is not [a part of that "
+    "mount](image-volumes.md#below-a-mount). What the task writes there is not backed up, copied or moved.",
     remedy="Save those files while the task runs, and then mount a volume at the image's path. If those "
     "files are disposable, acknowledge the problem.",
 )
@@ -64,8 +65,8 @@ ANONYMOUS = Code(
     "volume-anonymous",
     "copies",
     ADVICE,
-    meaning="The image of a service with one replica declares a `VOLUME` that the service does not mount. Docker "
-    "Compose keeps such data. Here each new task starts without it, as after an update, a crash or a drain. The same "
+    meaning="The image of a service with one replica has files in a `VOLUME` that the service does not mount. Each "
+    "new task starts with the image's files again, as after an update, a crash or a drain. The same "
     "applies to what a task of any service has written to its [copy of a project's files](project-files.md#files).",
     remedy="Save the files while the task runs, and then mount a named volume at that path. If they are disposable, "
     "acknowledge the problem.",
@@ -243,7 +244,7 @@ def anonymous_volumes(view: View, service: Service) -> Findings:
     if is_job(service) or not has_one_replica(service.spec):
         return
     name = service.spec.annotations.name
-    for path in sorted({path for status in _running(view, service) for path in status.unmounted_volumes}):
+    for path in sorted({path for status in _running(view, service) for path in ending_volumes(status)}):
         text = f"the image of service {name} has a VOLUME at {path}: an update, a crash or a drain loses its files"
         yield ANONYMOUS.problem(service, text, _how_to_mount(name, path), part=path)
 

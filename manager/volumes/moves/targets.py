@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.filters import FILTERS, READY, SELECTION, first_refusal, why_refused
 from flota.manager.eligibility.nodes import NodeInfo
+from flota.manager.homes.placement import image_volumes
 from flota.manager.homes.placement.homes import external_bindings
 from flota.manager.homes.states import lineages
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
@@ -41,6 +42,8 @@ def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables)
         if any(other.node_id == node.id for other in tables.volume_homes.by("name", home.name)):
             return f"it is the home of another volume {home.name}"
     for task in group.future:
+        for binding in image_volumes.bindings(task, tables):
+            return f"{slot_name(task)} also needs {binding.what}, which does not move: mount a named volume there"
         for binding in external_bindings(task, tables):
             if binding.node_ids and node.id not in binding.node_ids:
                 where = " or ".join(binding.hostnames)

@@ -422,6 +422,26 @@ class PreparedTask(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
+    class KeptVolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class NodeVolumeNamesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -450,6 +470,8 @@ class PreparedTask(_message.Message):
     HIDDEN_VOLUMES_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
+    KEPT_VOLUMES_FIELD_NUMBER: _builtins.int
+    KNOWS_KEPT_VOLUMES_FIELD_NUMBER: _builtins.int
     CHECKS_EARLY_FIELD_NUMBER: _builtins.int
     NODE_VOLUME_NAMES_FIELD_NUMBER: _builtins.int
     POST_START_DONE_FIELD_NUMBER: _builtins.int
@@ -459,6 +481,8 @@ class PreparedTask(_message.Message):
     """From the spec, or else from the image; empty = SIGTERM."""
     image_warning: _builtins.str
     """Why the task runs the node's local image, which may differ from the registry's; empty otherwise."""
+    knows_kept_volumes: _builtins.bool
+    """Workers before 0.11.0 set neither this nor `kept_volumes`."""
     checks_early: _builtins.bool
     """Until its first success, the health check is also tried between the scheduled checks."""
     post_start_done: _builtins.bool
@@ -484,6 +508,8 @@ class PreparedTask(_message.Message):
     @_builtins.property
     def unmounted_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def kept_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
     def node_volume_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """See ContainerStatus."""
 
@@ -499,13 +525,15 @@ class PreparedTask(_message.Message):
         hidden_volumes: _abc.Iterable[_types_pb2.HiddenVolume] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        kept_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        knows_kept_volumes: _builtins.bool = ...,
         checks_early: _builtins.bool = ...,
         node_volume_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         post_start_done: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_early", b"checks_early", "healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "node_volume_names", b"node_volume_names", "ports", b"ports", "post_start_done", b"post_start_done", "stop_signal", b"stop_signal", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_early", b"checks_early", "healthcheck", b"healthcheck", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "image_warning", b"image_warning", "kept_volumes", b"kept_volumes", "knows_kept_volumes", b"knows_kept_volumes", "mounted_image_ids", b"mounted_image_ids", "node_volume_names", b"node_volume_names", "ports", b"ports", "post_start_done", b"post_start_done", "stop_signal", b"stop_signal", "unmounted_volumes", b"unmounted_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -34,6 +34,8 @@ class _SourceFaultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SourceFau
     """The disk of the leader, or of the node that builds."""
     SOURCE_FAULT_GIT_CREDENTIALS: _SourceFault.ValueType  # 2
     SOURCE_FAULT_REGISTRY_LOGIN: _SourceFault.ValueType  # 3
+    SOURCE_FAULT_FILES_AT_RISK: _SourceFault.ValueType  # 490
+    """The new image is refused, as it would not take over the files in a VOLUME."""
 
 class SourceFault(_SourceFault, metaclass=_SourceFaultEnumTypeWrapper):
     """The causes of a failed poll that have a remedy of their own."""
@@ -43,6 +45,8 @@ SOURCE_FAULT_DISK_FULL: SourceFault.ValueType  # 1
 """The disk of the leader, or of the node that builds."""
 SOURCE_FAULT_GIT_CREDENTIALS: SourceFault.ValueType  # 2
 SOURCE_FAULT_REGISTRY_LOGIN: SourceFault.ValueType  # 3
+SOURCE_FAULT_FILES_AT_RISK: SourceFault.ValueType  # 490
+"""The new image is refused, as it would not take over the files in a VOLUME."""
 Global___SourceFault: _TypeAlias = SourceFault  # noqa: Y015
 
 @_typing.final

@@ -2180,6 +2180,26 @@ class ContainerStatus(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class KeptVolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class NodeVolumeNamesEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -2226,6 +2246,9 @@ class ContainerStatus(_message.Message):
     LISTENING_UDP_PORTS_FIELD_NUMBER: _builtins.int
     IMAGE_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     UNMOUNTED_VOLUMES_FIELD_NUMBER: _builtins.int
+    KEPT_VOLUMES_FIELD_NUMBER: _builtins.int
+    HELD_VOLUMES_FIELD_NUMBER: _builtins.int
+    IMAGE_ID_FIELD_NUMBER: _builtins.int
     NODE_VOLUME_NAMES_FIELD_NUMBER: _builtins.int
     WRITTEN_PATHS_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
@@ -2254,6 +2277,8 @@ class ContainerStatus(_message.Message):
     stopped_listening: _builtins.bool
     """The program has closed all its listening ports, and has gone on running."""
     ports_unknown: _builtins.bool
+    image_id: _builtins.str
+    """With `kept_volumes`: the id of the container's image."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
         """When the container's main process was started."""
@@ -2303,6 +2328,16 @@ class ContainerStatus(_message.Message):
         """The paths of the image's VOLUMEs that no mount keeps, except hidden_volumes."""
 
     @_builtins.property
+    def kept_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By the path of a VOLUME that is empty in the image: the directory that the next task can take over, as
+        "TASK-ID/volumes/NUMBER", or as "volume:NAME" once a named volume has received its files.
+        """
+
+    @_builtins.property
+    def held_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths of the `kept_volumes` that hold files."""
+
+    @_builtins.property
     def node_volume_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The names of the writable volumes whose source is a template of the node, by that source."""
 
@@ -2340,12 +2375,15 @@ class ContainerStatus(_message.Message):
         listening_udp_ports: _abc.Iterable[_builtins.int] | None = ...,
         image_entrypoint: _abc.Iterable[_builtins.str] | None = ...,
         unmounted_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        kept_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        held_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        image_id: _builtins.str = ...,
         node_volume_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         written_paths: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "ipv4_ports", b"ipv4_ports", "late_ports", b"late_ports", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "ports_unknown", b"ports_unknown", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "unreachable_ports", b"unreachable_ports", "written_paths", b"written_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "held_volumes", b"held_volumes", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "ipv4_ports", b"ipv4_ports", "kept_volumes", b"kept_volumes", "late_ports", b"late_ports", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "ports_unknown", b"ports_unknown", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "unreachable_ports", b"unreachable_ports", "written_paths", b"written_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -147,6 +147,8 @@ class Promises:
         service = store.services.get(task.service_id)
         if service is None or service.spec.stopped or service.HasField("asleep_since"):
             return True
+        if service.spec.replicated.HasField("replicas") and not service.spec.replicated.replicas:
+            return True
         if not is_replica(task):
             # A canary or a release command ends with its step of the update.
             return True

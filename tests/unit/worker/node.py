@@ -76,6 +76,7 @@ class Node:
     ipv6_only: Collection[int] = ()
     listening: set[int] = field(default_factory=set)
     polls: int = 0
+    with_files: set[str] = field(default_factory=set)
 
     def parts(self) -> TaskDependencies:
         facts = NodeFacts("n1", "host-one", Platform(os="linux", architecture="x86_64"))
@@ -105,6 +106,14 @@ class Node:
 
     def release(self, user: str) -> None:
         self.held.pop(user, None)
+
+    # The directories of VOLUMEs.
+
+    def holds_files(self, directory: str) -> bool:
+        return directory in self.with_files
+
+    def kept_volumes(self, task: Task) -> dict[str, str]:
+        return {}
 
     # Networks.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from pathlib import PurePosixPath
 from posixpath import normpath
 
 from flota.cli.take_over.containers import Container
@@ -19,7 +20,8 @@ from flota.cli.take_over.report import hand_back_command
 from flota.model.command_lines import shell_words
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
-from flota.specs.volumes.writers import data_binds, lasting_volumes
+from flota.specs.volumes.image_volumes import is_transient, mount_at, nearest_mount, target_of
+from flota.specs.volumes.writers import data_binds, is_written_storage, lasting_volumes
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeState
 
@@ -147,6 +149,8 @@ def _plan_copies(plan: Plan, chosen: Side | None) -> None:
         instead = _recreation(facts, again)
         plan.warnings.append(f"Docker starts its former containers. To start the present version instead, {instead}")
     plan.refusals += [*_obstacles(plan), *_shortages(plan, again), *readers_and_writers(plan.copies, facts.others)]
+    if chosen != Side.DOCKER:
+        plan.refusals += _covered_files(facts)
     if chosen is None and (doubt := _why_docker_may_be_newer(plan)):
         plan.refusals.append(
             f"{doubt}, so flota cannot tell whose data is newer. "
@@ -282,6 +286,25 @@ def _of_volumes(plan: Plan) -> Iterator[str]:
             yield f"volume {name} is not copied: Docker keeps the data that it had at the take-over"
         elif "{{" in name or facts.has_volume(name):
             yield f"volume {name} has no place in Docker, and stays in flota"
+
+
+def _covered_files(facts: Facts) -> Iterator[str]:
+    """Yield a refusal for each VOLUME that is a part of a mount in flota. Docker mounts another volume over it."""
+    for spec in facts.own_specs:
+        name, mounts = spec.annotations.name, spec.task.container.mounts
+        tasks = [task for task in facts.tasks if task.service_annotations.name == name and task.merges_image_volumes]
+        started = [task.status.container for task in tasks if task.status.container.container_id]
+        for path in map(normpath, facts.image_volumes.get(name, ())):
+            above = nearest_mount(path, mounts)
+            if above is None or not is_written_storage(above) or mount_at(path, mounts) or is_transient(path):
+                continue
+            if any(all(one.image_path != path for one in status.hidden_volumes) for status in started):
+                part = PurePosixPath(path).relative_to(target_of(above))
+                yield (
+                    f"Docker would cover what service {name} has written to {path}, a VOLUME of its image. In the "
+                    f"Compose file, also mount the directory {part} of {above.source} at {path} (of a named volume: "
+                    "with `volume: {subpath: …}`), and deploy that first"
+                )
 
 
 def _of_other_data(facts: Facts) -> Iterator[str]:

@@ -20,8 +20,9 @@ from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, was_assigned
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
+from flota.specs.volumes.writers import data_binds, lasting_volumes, written_mounts
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.types_pb2 import Mount, TaskState
+from flota.v1.types_pb2 import TaskState
 
 # If a task is not reported within _REPORT_TIMEOUT seconds of its node's return, its stored state is assumed.
 _REPORT_TIMEOUT = 30.0
@@ -163,10 +164,9 @@ def _why_replacement_task_stays(service: Service, task: Task, node: Node, replac
 
 
 def _writes_to_its_node(task: Task) -> bool:
-    return any(
-        mount.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and not mount.read_only
-        for mount in task.spec.container.mounts
-    )
+    """Whether the task has data to return to. That of an unnamed volume is disposable, and outdated by now."""
+    mounts = task.spec.container.mounts
+    return bool(written_mounts(lasting_volumes(mounts)) or data_binds(mounts))
 
 
 def _resume(task: Task, others: list[Task], world: World, why: str) -> list[Task]:

@@ -103,6 +103,15 @@ def test_the_volumes_that_end_with_their_tasks_are_warnings():
     assert "anonymous volume at /notes" in notes
 
 
+@pytest.mark.parametrize("hidden", [[], [{"target": "/data", "image_path": "/data/rows"}]])
+def test_a_volume_of_the_image_that_is_part_of_a_mount_is_a_refusal(hidden):
+    [service] = services_with("db:/data")
+    status = {"container": {"container_id": "1", "hidden_volumes": hidden}}
+    task = Task(service_annotations=service.spec.annotations, merges_image_volumes=True, status=status)
+    made = plan(services=[service], tasks=[task], image_volumes={service.spec.annotations.name: ["/data/rows"]})
+    assert any("also mount the directory rows of" in refusal for refusal in made.refusals) == (not hidden)
+
+
 @pytest.mark.parametrize(
     ("image", "difference"),
     [

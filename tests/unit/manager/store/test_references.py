@@ -38,6 +38,7 @@ NOT_INDEXED = {
     "a value, not a reference": """
         ContainerSpec.user Hook.user HttpRoute.users SignOnConfig.client_secret NodeDescription.network_devices
         ContainerStatus.image_entrypoint ContainerStatus.unmounted_volumes Task.target_ports Task.blocked_by
+        ContainerStatus.kept_volumes ContainerStatus.held_volumes ContainerStatus.image_id InheritedVolumes.image_id
     """,
 }
 EXEMPT = {f"flota.v1.{name}" for names in NOT_INDEXED.values() for name in names.split()}

@@ -174,14 +174,5 @@ def test_a_success_warns_of_closed_ports_and_unkept_files():
         # Ports are not judged before the worker has reported a process, or before the monitor time is over.
         web=publishes-80 task=proven      | nothing
         web=publishes-80 task=has-process | nothing
-
-        # A stack's new service is warned if its image has a VOLUME that no mount keeps.
-        web=in-stack task=proven,image-volume | * a VOLUME at /data, *
-        web=in-stack task=proven              | nothing
-
-        # That warning is only for a single running replica in a stack.
-        web task=proven,image-volume                       | nothing
-        web=in-stack,global task=proven,image-volume       | nothing
-        web=in-stack,no-restart task=complete,image-volume | nothing
     """
     check(table, lambda case: " ".join(observed(case).warnings()))

@@ -218,8 +218,6 @@ routed-to-<n>: has a route to port <n>
     routed_ports=<n>
 
 # Volumes
-image-volume: has data in a VOLUME of its image that no mount keeps
-    status.container.unmounted_volumes='/data'
 holds-lease: holds the lease of a volume
     holds_lease=true
 sole-user-of-volume: is a one-off task that has the volume `data` to itself

@@ -1,0 +1,64 @@
+"""Relates the VOLUMEs of an image to the mounts of a service. Pure.
+
+A task keeps a VOLUME that is empty in its image in a directory that the next task can take over. The directory's name
+is "TASK-ID/volumes/NUMBER", or "volume:NAME" once a named volume has received the files.
+
+See docs/reference/image-volumes.md.
+"""
+
+from collections.abc import Iterable
+from pathlib import PurePosixPath
+
+from flota.specs.container_settings import absolute_path
+from flota.specs.volumes.writers import is_written_storage, lasting_volumes
+from flota.v1.types_pb2 import ContainerStatus, Mount
+
+NAMED = "volume:"
+# Programs can do without what is there. /var/run is a link to /run.
+_TRANSIENT = ("/tmp/", "/run/", "/var/run/", "/var/cache/", "/var/log/")
+
+
+def is_transient(path: str) -> bool:
+    """Whether a VOLUME at this path always ends with its task."""
+    return f"{path}/".startswith(_TRANSIENT)
+
+
+def target_of(mount: Mount) -> str:
+    """The mount's target, written as the paths of VOLUMEs are."""
+    return str(PurePosixPath(absolute_path(mount.target)))
+
+
+def mount_at(path: str, mounts: Iterable[Mount]) -> Mount | None:
+    """The mount whose target is the path."""
+    return next((mount for mount in mounts if target_of(mount) == path), None)
+
+
+def nearest_mount(path: str, mounts: Iterable[Mount]) -> Mount | None:
+    """The mount at the path, or else the innermost one above it."""
+    above = (mount for mount in mounts if PurePosixPath(path).is_relative_to(target_of(mount)))
+    return max(above, key=lambda mount: len(target_of(mount)), default=None)
+
+
+def is_disposable(path: str, mounts: Iterable[Mount]) -> bool:
+    """Whether an unnamed volume or a tmpfs declares that the files at the path end with their task."""
+    mount = nearest_mount(path, mounts)
+    is_own = mount is not None and mount.type in (Mount.TYPE_VOLUME, Mount.TYPE_TMPFS)
+    return mount is not None and is_own and not mount.read_only and not is_written_storage(mount)
+
+
+def may_receive(mount: Mount) -> bool:
+    """Whether the mount is a named volume that can be filled from the directory of a VOLUME."""
+    return bool(lasting_volumes([mount])) and not mount.read_only and not mount.volume_subpath
+
+
+def ending_volumes(status: ContainerStatus) -> list[str]:
+    """The VOLUMEs without a mount whose files may matter, and that no later task takes over."""
+    return [path for path in status.unmounted_volumes if path not in status.kept_volumes and not is_transient(path)]
+
+
+def remedies(path: str) -> str:
+    """The two mounts with which any change of the service is possible."""
+    return (
+        f"to keep the files, mount a new named volume there, which receives them (volumes: [NAME:{path}]); "
+        f"if they are disposable, mount an unnamed volume or a tmpfs (volumes: [{path}])"
+    )

@@ -1,0 +1,122 @@
+"""Keeps a single replica with the files that it has written to a VOLUME of its image. Pure.
+
+The service's *holder* is the task that started last. Its status names the directories, and which of them hold files.
+A directory belongs to the task that created it, and exists for as long as that task is stored.
+"""
+
+from collections.abc import Iterator
+
+from flota.manager.eligibility.demand import Binding
+from flota.manager.store import ReadTables
+from flota.model import features
+from flota.model.task_states import is_replica, is_terminal
+from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import has_passed_trial, is_started_and_wanted
+from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.service_tasks import is_another, is_job
+from flota.specs.sort_keys import slot_order
+from flota.specs.volumes.image_volumes import NAMED, is_disposable, mount_at
+from flota.v1.objects_pb2 import InheritedVolumes, Service, Task
+from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.types_pb2 import TaskState
+
+
+def is_covered(service: Service, tables: ReadTables) -> bool:
+    """Whether the service's tasks pass the directories of their VOLUMEs on."""
+    is_single = has_one_replica(service.spec) and not is_job(service)
+    return is_single and features.supports(next(iter(tables.clusters), None), features.KEPT_DATA)
+
+
+def _replicas(service: Service, tables: ReadTables) -> Iterator[Task]:
+    tasks = filter(is_replica, tables.tasks.by("service", service.id))
+    return (task for task in tasks if task.desired_state != TaskState.TASK_STATE_REMOVE)
+
+
+def holder_of(service: Service, tables: ReadTables) -> Task | None:
+    """Return the task whose directories the next one takes over."""
+    if not is_covered(service, tables):
+        return None
+    started = (
+        task
+        for task in _replicas(service, tables)
+        if (task.status.container.container_id or task.status.container.kept_volumes) and has_passed_trial(task)
+    )
+    return max(started, key=lambda task: (is_started_and_wanted(task), slot_order(task)), default=None)
+
+
+def paths_at_risk(holder: Task | None, spec: TaskSpec) -> list[str]:
+    """The VOLUMEs with files that a task of `spec` needs from the holder, as no mount keeps them."""
+    if holder is None:
+        return []
+    unmounted = (path for path in holder.status.container.held_volumes if not _is_mounted(path, holder))
+    return sorted(path for path in unmounted if not is_disposable(path, spec.container.mounts))
+
+
+def _is_mounted(path: str, task: Task) -> bool:
+    return mount_at(path, task.spec.container.mounts) is not None
+
+
+def may_start_empty(service: Service) -> bool:
+    """Whether the service may leave its files behind. The swarm's `lost_after` does not allow that."""
+    return service.spec.lost_after.HasField("duration")
+
+
+def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> InheritedVolumes:
+    """Return the directories that a new task of `spec` takes over."""
+    holder = holder_of(service, tables)
+    if holder is None or not (status := holder.status.container).kept_volumes:
+        return InheritedVolumes()
+    is_update = is_another(holder.spec, spec) and not (service.went_back or is_rolling_back(service))
+    left = InheritedVolumes(
+        image_id=status.image_id if is_update else "", may_start_empty=may_start_empty(service), node_id=holder.node_id
+    )
+    for path, directory in status.kept_volumes.items():
+        # A rollback goes on using the named volume that has received the files. An update may unmount it.
+        is_unmounted = is_update and _is_mounted(path, holder) and mount_at(path, spec.container.mounts) is None
+        if not is_unmounted and not is_disposable(path, spec.container.mounts):
+            left.directories[path] = directory
+    left.held[:] = sorted(set(status.held_volumes) & set(left.directories))
+    is_own = any(not directory.startswith(NAMED) for directory in left.directories.values())
+    if not is_own or (not left.held and holder.status.state == TaskState.TASK_STATE_FAILED):
+        left.ClearField("node_id")
+    return left
+
+
+def bindings(task: Task, tables: ReadTables) -> list[Binding]:
+    """Tie the task to the node of the VOLUMEs that hold files."""
+    service = tables.services.get(task.service_id)
+    if service is None or not is_replica(task) or may_start_empty(service):
+        return []
+    if (holder := holder_of(service, tables)) is None:
+        return []
+    # After a rollback, the task uses a named volume that its spec does not mount.
+    paths = {*paths_at_risk(holder, task.spec), *(one for one in task.inherited_volumes.held if _is_lent(one, task))}
+    node = tables.nodes.get(holder.node_id)
+    hostname = node_name(node) if node is not None else holder.node_id
+    return [Binding(path, (holder.node_id,), (hostname,), is_image_volume=True) for path in sorted(paths)]
+
+
+def _is_lent(path: str, task: Task) -> bool:
+    return task.inherited_volumes.directories.get(path, "").startswith(NAMED) and not _is_mounted(path, task)
+
+
+def needed_tasks(service: Service, tables: ReadTables) -> set[str]:
+    """The ids of the tasks that must stay stored, as their directories are in use or hold files."""
+    if not is_covered(service, tables):
+        return set()
+    tasks, holder = sorted(_replicas(service, tables), key=slot_order), holder_of(service, tables)
+    # Files that the service has left behind stay too, but only the latest ones of each node.
+    latest = {(task.node_id, path): task for task in tasks for path in paths_at_risk(task, service.spec.task)}
+    users = [task for (_, path), task in latest.items() if mount_at(path, service.spec.task.container.mounts) is None]
+    users += [task for task in tasks if not is_terminal(task) or task is holder]
+    directories = [
+        directory
+        for task in users
+        for directory in (task.status.container.kept_volumes or task.inherited_volumes.directories).values()
+    ]
+    owners = {directory.partition("/")[0] for directory in directories if not directory.startswith(NAMED)}
+    # Without the holder, an older task would count as the one that started last.
+    has_traces = any(task.status.container.kept_volumes for task in tasks)
+    reporters = {task.id for task in users if task.status.container.kept_volumes or (task is holder and has_traces)}
+    return owners | reporters

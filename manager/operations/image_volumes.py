@@ -1,0 +1,61 @@
+"""Refuses an update whose task could not take over the files in a VOLUME of a single replica's image."""
+
+from flota.manager.homes.placement import image_volumes
+from flota.manager.store import Transaction
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.service_tasks import is_another, is_job
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.image_volumes import NAMED, may_receive, mount_at, remedies
+from flota.specs.volumes.writers import starts_first
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount
+
+
+class FilesAtRisk(FailedPrecondition):
+    """The update would lose the files in a VOLUME."""
+
+
+def check_files_kept(tx: Transaction, stored: Service, spec: ServiceSpec) -> None:
+    """Raises FilesAtRisk. The node checks again, for a tag that has moved and for a first write that is under way."""
+    holder = image_volumes.holder_of(stored, tx)
+    for path in image_volumes.paths_at_risk(holder, spec.task):
+        if holder is not None and (change := _harmful_change(tx, stored.spec, spec, holder, path)):
+            raise FilesAtRisk(
+                f"service {spec.annotations.name} has files in its image's VOLUME {path}, which {change}: "
+                + remedies(path)
+            )
+
+
+def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder: Task, path: str) -> str:
+    if not has_one_replica(new) and not is_job(Service(spec=new)):
+        return "a second replica would lack; mount a volume before you scale it"
+    if not is_another(old.task, new.task) or not is_another(holder.spec, new.task):
+        return ""
+    if (mount := mount_at(path, new.task.container.mounts)) is not None:
+        return "" if _receives(tx, mount, holder, path) else f"the mount of {mount.source or path} would hide"
+    if is_job(Service(spec=new)):
+        return "a job does not take over"
+    if all(_is_other_image(task.container.image, new.task.container.image) for task in (old.task, holder.spec)):
+        return "a new image does not take over"
+    return "a start-first update cannot take over" if starts_first(new, new.update) else ""
+
+
+def _is_other_image(old: str, new: str) -> bool:
+    """Whether the references are known to differ. Only the node knows what a tag without a digest stands for."""
+    (old_name, _, old_digest), (new_name, _, new_digest) = old.partition("@"), new.partition("@")
+    return old_digest != new_digest if old_digest and new_digest else old_name != new_name
+
+
+def _receives(tx: Transaction, mount: Mount, holder: Task, path: str) -> bool:
+    """Whether the mount is a named volume that has the files already, or is known to have no others."""
+    if not may_receive(mount):
+        return False
+    name = expand(mount.source, holder, tx.nodes.get(holder.node_id))
+    if holder.status.container.kept_volumes.get(path) == NAMED + name:
+        return True
+    if any(home.node_id != holder.node_id for home in tx.volume_homes.by("name", name)):
+        return False
+    reports = (volume for node in tx.nodes.by("volume", name) for volume in node.description.volumes)
+    return all(volume.is_empty or volume.options for volume in reports if volume.name == name)

@@ -1,0 +1,326 @@
+"""A single replica keeps the files in its image's VOLUME. The workers choose real directories.
+
+See docs/reference/image-volumes.md.
+"""
+
+import asyncio
+import shutil
+from contextlib import asynccontextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from flota.manager.findings import data
+from flota.v1.types_pb2 import Mount, NodeAvailability, UpdateConfig
+from flota.worker.images.config import ImageConfig
+from flota.worker.runtime import image_volumes
+from flota.worker.runtime.rootfs import container_paths
+from tests.simulation.orchestration.faulty_swarm import FaultySwarm
+from tests.simulation.orchestration.followed import run_threads_inline
+from tests.simulation.orchestration.homes import DRAIN, errors, machines
+from tests.simulation.orchestration.machines import Kernel, Machine
+from tests.simulation.orchestration.stories import away
+from tests.simulation.scenes import in_scene
+from tests.unit.manager.problems.support import found
+
+ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
+
+
+class KernelWithDisk(Kernel):
+    """Each image has an empty VOLUME at /data. The disk outlasts a loss of power."""
+
+    def __init__(self, machine):
+        super().__init__(machine)
+        self.image = ImageConfig(volumes=("/data",))
+        self._disk = machine.world.folder / machine.id
+        self.places = image_volumes.Places(self._disk / "tasks", self._disk / "volumes")
+
+    async def provide(self, reference, credentials=None, service_id=""):
+        return await super().provide(self._world.tags.get(reference, reference))
+
+    async def create(self, container):
+        paths = container_paths(self._disk / "run", self.places.states, self._disk, container.id)
+        paths.rootfs.mkdir(parents=True, exist_ok=True)
+        image_volumes.choose(container, paths, self.places)
+        for directory in container.image_volumes.kept.values():
+            self.places.data(directory).mkdir(parents=True, exist_ok=True)
+        await super().create(container)
+
+    async def remove(self, container_id, *, keep_log=False, keep_files=False):
+        await super().remove(container_id, keep_log=keep_log)
+        if not keep_log:
+            shutil.rmtree(self.places.states / container_id, ignore_errors=True)
+
+    def holds_files(self, directory):
+        return image_volumes.holds_files(self.places.data(directory))
+
+    async def fill_volume(self, volume, directory):
+        shutil.copytree(self.places.data(directory), self.places.data(volume), dirs_exist_ok=True)
+
+
+class MachineWithDisk(Machine):
+    kernel_kind = KernelWithDisk
+
+
+class Swarm(FaultySwarm):
+    machine_kind = MachineWithDisk
+    folder: Path
+    tags: dict[str, str]
+    db: str
+
+    @property
+    def home(self):
+        [machine] = machines(self, self.db)
+        return machine
+
+    @property
+    def rows(self) -> Path:
+        [program] = self.programs(self.db)
+        directory = self.store.tasks.get(program.task.id).status.container.kept_volumes["/data"]
+        return program.machine.kernel.places.data(directory) / "rows"
+
+    async def write(self) -> None:
+        self.rows.write_text("1")
+        await asyncio.sleep(1)
+
+    async def edit(self, change, seconds: float = 30) -> None:
+        await self.update(self.db, change)
+        await asyncio.sleep(seconds)
+
+    async def crash(self) -> None:
+        [program] = self.programs(self.db)
+        program.machine.kernel.end(program.task.id, 1)
+        await asyncio.sleep(60)
+
+    async def set_cluster(self, change) -> None:
+        def write(tx):
+            cluster = type(tx.cluster).FromString(tx.cluster.SerializeToString())
+            change(cluster)
+            tx.update(cluster)
+
+        await self.store.update(write)
+
+    async def problems(self, code):
+        return await found(self.store, self.clock.now(), code)
+
+
+@asynccontextmanager
+async def scene():
+    run_threads_inline()
+    with TemporaryDirectory() as folder:
+        world = Swarm(1)
+        world.folder, world.tags = Path(folder), {}
+        async with world.alive(3):
+            await world.set_cluster(
+                lambda cluster: setattr(cluster.spec.orchestration, "task_history_retention_limit", 1)
+            )
+            world.db = await world.deploy(world.spec("db"))
+            yield (world,)
+
+
+story = in_scene(scene, provided=1)
+
+
+def force(spec):
+    spec.task.force_update += 1
+
+
+def new_image(spec):
+    spec.task.container.image = "app:2"
+
+
+def start_first(spec):
+    spec.update.order = spec.rollback.order = UpdateConfig.ORDER_START_FIRST
+
+
+def unnamed(spec):
+    spec.task.container.mounts.add(type=Mount.TYPE_VOLUME, target="/data")
+
+
+def own_lost_after(spec):
+    spec.lost_after.duration.seconds = 15
+
+
+def replicas(count):
+    return lambda spec: setattr(spec.replicated, "replicas", count)
+
+
+@story
+async def test_the_next_task_takes_the_directory_over(world):
+    await world.write()
+    rows = world.rows
+    for _ in range(3):
+        await world.crash()
+    await world.edit(force)
+    await world.edit(lambda spec: setattr(spec, "stopped", True))
+    await world.edit(lambda spec: setattr(spec, "stopped", False))
+    await world.edit(replicas(0))
+    assert not world.programs(world.db)
+    await world.edit(replicas(1))
+    assert (world.rows, rows.read_text()) == (rows, "1")
+    assert len(world.tasks(world.db)) == 2
+    await world.remove(world.db)
+    await asyncio.sleep(30)
+    assert not rows.exists()
+
+
+@story
+async def test_the_replica_that_a_scale_down_leaves_keeps_its_directory(world):
+    await world.edit(replicas(3))
+    await world.edit(replicas(1))
+    await world.write()
+    await world.crash()
+    assert world.rows.exists()
+
+
+@story
+async def test_nothing_is_taken_over_until_all_managers_know_the_rule(world):
+    await world.set_cluster(lambda cluster: setattr(cluster, "feature_level", 12))
+    await world.write()
+    await world.crash()
+    assert not world.rows.exists()
+
+
+@pytest.mark.parametrize("order", [lambda spec: None, start_first])
+@story
+async def test_a_drain_leaves_the_task_running_with_its_files(world, order):
+    await world.edit(order)
+    await world.write()
+    home, rows = world.home, world.rows
+    await world.set_availability(home.id, DRAIN)
+    await asyncio.sleep(120)
+    assert len(world.runs(world.db)) == 1
+    assert world.home is home
+    assert "waits for its image's VOLUME /data on" in errors(world, world.db)
+    [problem] = await world.problems("image-volume-awaited")
+    assert "without the files" in problem.fix
+    await world.set_availability(home.id, ACTIVE)
+    await asyncio.sleep(60)
+    assert world.rows == rows
+    assert not await world.problems("image-volume-awaited")
+
+
+@story
+async def test_a_changed_constraint_leaves_the_files_in_use(world):
+    await world.write()
+    home, [task] = world.home, world.up(world.db)
+    await world.edit(lambda spec: spec.task.placement.constraints.append(f"node.id!={home.id}"), 60)
+    assert {program.machine for program in world.runs(world.db)} == {home}
+    spec = world.store.services.get(world.db).spec
+    [finding] = data.left_behind(world.store, spec, task, world.store.nodes.get(home.id))
+    assert "does not start on another node" in finding
+
+
+@story
+async def test_only_its_own_lost_after_lets_it_start_empty(world):
+    await world.set_cluster(lambda cluster: setattr(cluster.spec.lost_after.duration, "seconds", 5))
+    await world.write()
+    home, rows = world.home, world.rows
+    await home.lose_power()
+    await asyncio.sleep(300)
+    assert not world.programs(world.db)
+    home.boot()
+    await asyncio.sleep(60)
+    assert world.rows == rows
+    await home.lose_power()
+    await asyncio.sleep(60)
+    await world.edit(own_lost_after)
+    assert world.home is not home
+    assert not world.rows.exists()
+    home.boot()
+    await asyncio.sleep(60)
+    assert rows.exists()
+
+
+@pytest.mark.parametrize("was_written", [False, True])
+@story
+async def test_it_fails_over_without_files(world, was_written):
+    assert len(await world.problems("image-volume-unmounted")) == 1
+    if was_written:
+        await world.write()
+        world.rows.unlink()
+        await asyncio.sleep(15)
+    home = world.home
+    await home.lose_power()
+    await asyncio.sleep(60)
+    assert world.home is not home
+    assert not await world.problems("image-volume-awaited")
+
+
+@story
+async def test_a_cache_with_an_unnamed_volume_fails_over_and_does_not_return(world):
+    await world.write()
+    await world.edit(unnamed)
+    assert not await world.problems("image-volume-unmounted")
+    home = world.home
+    await away(60, home)
+    await asyncio.sleep(30)
+    assert world.home is not home
+
+
+@pytest.mark.parametrize("change", [new_image, start_first, None])
+@pytest.mark.parametrize("is_written", [True, False])
+@story
+async def test_the_node_rejects_an_update_that_cannot_take_files_over(world, change, is_written):
+    """The leader cannot know of a tag that has moved, or of a write that is under way."""
+    if change is None:
+        world.tags["app:1"] = "app:2"
+    home, rows = world.home, world.rows
+    for other in world.machines:
+        if other is not home:
+            await world.set_availability(other.id, DRAIN)
+    if is_written:
+        rows.write_text("1")
+    await world.edit(lambda spec: (force(spec), change and change(spec)), 60)
+    assert (world.rows == rows) == is_written
+    assert (len(world.runs(world.db)) == 1) == is_written
+
+
+@story
+async def test_a_rollback_takes_the_files_over_from_another_image(world):
+    await world.edit(start_first)
+    await world.edit(new_image)
+    await world.write()
+    rows = world.rows
+    await world.roll_back(world.db)
+    await asyncio.sleep(30)
+    assert world.rows == rows
+    *_, before, after = world.runs(world.db)
+    assert after.task.spec.container.image == "app:1"
+    assert before.ended <= after.started
+
+
+@story
+async def test_a_named_volume_receives_the_files_and_a_rollback_goes_on_with_it(world):
+    await world.write()
+    home = world.home
+
+    def mount(spec):
+        new_image(spec)
+        spec.task.container.mounts.add(type=Mount.TYPE_VOLUME, source="rows", target="/data")
+
+    await world.edit(mount)
+    assert world.rows == home.kernel.places.volumes / "rows/_data/rows"
+    world.rows.write_text("2")
+    await world.roll_back(world.db)
+    await asyncio.sleep(30)
+    await world.crash()
+    assert world.rows.read_text() == "2"
+    await world.set_availability(home.id, DRAIN)
+    await asyncio.sleep(60)
+    assert world.home is home
+    assert world.rows.read_text() == "2"
+
+
+@story
+async def test_a_directory_that_is_gone_is_not_replaced_by_an_empty_one(world):
+    await world.write()
+    await world.edit(lambda spec: setattr(spec, "stopped", True))
+    [machine] = {program.machine for program in world.runs(world.db)}
+    shutil.rmtree(machine.kernel.places.states)
+    await world.edit(lambda spec: setattr(spec, "stopped", False))
+    assert "no longer has the files" in errors(world, world.db)
+    assert not world.programs(world.db)
+    await world.edit(own_lost_after, 300)
+    assert world.programs(world.db)

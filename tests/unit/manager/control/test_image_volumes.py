@@ -1,0 +1,104 @@
+"""The updates that are refused while a single replica has files in its image's VOLUME."""
+
+import pytest
+
+from flota.manager.operations import services
+from flota.manager.operations.image_volumes import FilesAtRisk
+from flota.v1.releases_pb2 import SOURCE_FAULT_FILES_AT_RISK
+from tests.unit.manager.control.users import copy, spec
+from tests.unit.manager.problems.support import found
+
+ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
+NEW_IMAGE = f"db:2@{TWO}"
+NAMED = "type: TYPE_VOLUME source: 'rows' target: '/db/data'"
+UNNAMED = "type: TYPE_VOLUME target: '/db/data/'"
+START_FIRST, TWO_REPLICAS = "update { order: ORDER_START_FIRST }", "replicated { replicas: 2 }"
+
+
+def text(image=f"db:1@{ONE}", mount="", rest="", force=0):
+    mounts = f"mounts {{ {mount} }}" if mount else ""
+    return f"task {{ force_update: {force} container {{ image: '{image}' {mounts} }} }} {rest}"
+
+
+async def start(swarm, *, holds_files=True):
+    task = copy(swarm.store.tasks.get((await swarm.cluster.add_task("db", 1, "m1")).id))
+    task.status.container.kept_volumes["/db/data"] = f"{task.id}/volumes/0"
+    task.status.container.held_volumes.extend(["/db/data"] * holds_files)
+    await swarm.cluster.put(task)
+
+
+async def update(swarm, wanted):
+    await swarm.do("", services.update_service, "db", spec("db", wanted))
+
+
+HARMFUL = [
+    (text(NEW_IMAGE), "a new image"),
+    (text(f"db:1@{TWO}"), "a new image"),
+    (text(NEW_IMAGE, rest="lost_after { duration { seconds: 15 } }"), "a new image"),
+    (text(NEW_IMAGE, "type: TYPE_VOLUME source: 'rows' target: '/db'"), "a new image"),
+    (text(force=1, rest=START_FIRST), "start-first"),
+    (text(rest=TWO_REPLICAS), "a second replica"),
+    (text(mount=NAMED, rest=TWO_REPLICAS), "a second replica"),
+    (text(mount="type: TYPE_BIND source: '/srv/db' target: '/db/data'"), "/srv/db would hide"),
+    (text(mount=NAMED.replace("rows", "used")), "used would hide"),
+    (text(mount=f"{NAMED} read_only: true"), "rows would hide"),
+]
+
+
+@pytest.mark.parametrize(("wanted", "why"), HARMFUL)
+@pytest.mark.parametrize("holds_files", [True, False])
+async def test_a_change_that_loses_files_is_refused_with_both_remedies(swarm, wanted, why, holds_files):
+    node = copy(swarm.cluster.node("m1"))
+    node.description.volumes.add(name="used", driver="local")
+    await swarm.cluster.put(node)
+    await swarm.create("", "db", text())
+    await start(swarm, holds_files=holds_files)
+    if holds_files:
+        with pytest.raises(FilesAtRisk, match=f"VOLUME /db/data, .*{why}.* named volume.* unnamed volume or a tmpfs"):
+            await update(swarm, wanted)
+    else:
+        await update(swarm, wanted)
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        text(),
+        text(force=1),
+        text(f"db:latest@{ONE}"),
+        text("db:1", force=1),
+        text(rest=START_FIRST),
+        text(rest="replicated { replicas: 0 }"),
+        text(NEW_IMAGE, NAMED, START_FIRST),
+        text(NEW_IMAGE, UNNAMED, f"{START_FIRST} {TWO_REPLICAS}"),
+        text(NEW_IMAGE, "type: TYPE_TMPFS target: '/db'"),
+    ],
+)
+async def test_a_change_that_keeps_the_files_or_declares_them_disposable_is_accepted(swarm, wanted):
+    await swarm.create("", "db", text())
+    await start(swarm)
+    await update(swarm, wanted)
+
+
+async def test_a_rollback_to_another_image_is_accepted(swarm):
+    await swarm.create("", "db", text())
+    await update(swarm, text(NEW_IMAGE))
+    await start(swarm)
+    await swarm.do("", services.roll_back_service, "db")
+    assert swarm.cluster.service("db").went_back
+    await update(swarm, text(force=1))
+    assert not swarm.cluster.service("db").went_back
+
+
+async def test_a_followed_image_that_is_refused_is_a_warning_with_the_remedies(swarm):
+    await swarm.create("", "db", text(rest="follow_image {}"))
+    await start(swarm)
+    codes = "image-volume-unmounted", "source-unreadable"
+    [advice] = await found(swarm.store, 1e10, *codes)
+    service = copy(swarm.cluster.service("db"))
+    service.followed_image.error, service.followed_image.fault = "refused", SOURCE_FAULT_FILES_AT_RISK
+    await swarm.cluster.put(service)
+    [warning] = await found(swarm.store, 1e10, *codes)
+    assert "does not get the new image" in warning.text
+    assert (warning.code, warning.fix) == (advice.code, advice.fix)
+    assert warning.severity != advice.severity
