@@ -55,6 +55,6 @@ def of_image_volumes(services: Sequence[Service], tasks: Iterable[Task]) -> Iter
     if found:
         yield (
             "from 0.11.0 on, these services wait for their node, and refuse a new image, once they have written to a "
-            f"VOLUME that is empty in their image: {', '.join(sorted(found))}. To keep the failover of a cache, give it "
-            "an unnamed volume there: `volumes: [PATH]`, or --mount-add target=PATH"
+            f"VOLUME that is empty in their image: {', '.join(sorted(found))}. To keep the failover of a cache, give "
+            "it an unnamed volume there: `volumes: [PATH]`, or --mount-add target=PATH"
         )

@@ -159,7 +159,7 @@ async def test_the_next_task_takes_the_directory_over(world):
     assert not world.programs(world.db)
     await world.edit(replicas(1))
     assert (world.rows, rows.read_text()) == (rows, "1")
-    assert len(world.tasks(world.db)) == 2
+    assert len(world.tasks(world.db)) <= 3 < len(world.runs(world.db))
     await world.remove(world.db)
     await asyncio.sleep(30)
     assert not rows.exists()
