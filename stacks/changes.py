@@ -47,6 +47,8 @@ def deploy_changes(
     changes += _service_changes([step for step in services if not step.untouched], detach)
     revision = StackRevision(stack=plan.stack, source=source, deployed_by=deployed_by, networks=stack.networks)
     revision.services.extend(without_credentials(step.declared for step in services if step.declared is not None))
+    single = {spec.annotations.name for spec in revision.services if spec.replicated.replicas == 1}
+    revision.single_replicas.extend(sorted(single - stack.unnamed_replicas))
     revision.objects.extend(plan.objects)
     revision.versions.extend(plan.versions)
     revision.pinned_versions.extend(plan.pinned_versions)

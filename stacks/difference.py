@@ -19,6 +19,7 @@ from flota.specs.defaults import mode_of, with_defaults
 from flota.specs.ownership import TAKEN_OVER
 from flota.specs.services.task_images import variants_of
 from flota.stacks.translation.names import IMAGE
+from flota.stacks.unnamed import has_commands
 from flota.v1.specs_pb2 import ServiceSpec
 
 Tree = dict[str, Any]
@@ -219,7 +220,7 @@ def merged(live: ServiceSpec, new: ServiceSpec, fields: Collection[str]) -> Serv
 def differences_in_what_runs(live: ServiceSpec, new: ServiceSpec) -> frozenset[str]:
     """Return the differing fields that say what runs in the containers. Backup plans count if `live` has commands."""
     parts = ["task", IMAGE_FIELD, "release"]
-    if any(plan.before or plan.after or plan.verify_command for plan in live.backups):
+    if any(map(has_commands, live.backups)):
         parts.append("backups")
     return frozenset(path for path in differing_fields(live, new) if _overlaps(path, parts))
 

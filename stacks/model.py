@@ -63,6 +63,7 @@ class Stack:
     # As in StackSpec.
     locations: dict[str, FileLocation] = field(default_factory=dict)
     explicit_restarts: list[str] = field(default_factory=list)
+    unnamed_replicas: set[str] = field(default_factory=set)
     # The revision that a rollback restores. Its names are those of exact versions.
     restored: StackRevision | None = None
 
@@ -106,6 +107,7 @@ class Stack:
         stack.warnings += [*spec.warnings, *map(Finding.from_message, spec.notes)]
         stack.locations = dict(spec.locations)
         stack.explicit_restarts = list(spec.explicit_restarts)
+        stack.unnamed_replicas = set(spec.unnamed_replicas)
         stack.additions = dict(spec.additions)
         stack.source = spec.compose if spec.HasField("compose") else None
         return stack
@@ -123,6 +125,7 @@ class Stack:
             notes=[note.to_message() for note in self.notes],
             locations=self.locations,
             explicit_restarts=self.explicit_restarts,
+            unnamed_replicas=sorted(self.unnamed_replicas),
             additions=self.additions,
             compose=self.source,
         )
@@ -143,6 +146,8 @@ class StackState:
     failed_jobs: Collection[str] = ()
     # Whether the deploy can turn an existing service into a job.
     converts_to_jobs: bool = False
+    # The services whose backup commands an operator may have set, and to which the deploy may give host access.
+    untrusted_commands: Collection[str] = ()
     # By (kind, name): the version that the leader has resolved for a name whose content the files do not give.
     resolved: Mapping[tuple[str, str], str] = field(default_factory=dict)
 

@@ -21,7 +21,7 @@ from flota.specs.ownership import SHARED, TAKEN_OVER
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import becomes_job, comparable, has_job_mode, is_another
-from flota.specs.sharing import keep_sharing
+from flota.specs.sharing import shared_with
 from flota.specs.versions import (
     KINDS,
     OBJECT,
@@ -36,14 +36,15 @@ from flota.specs.versions import (
     number_of,
 )
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
+from flota.stacks import unnamed
 from flota.stacks.difference import Baseline, Update, by_names, differing_fields
 from flota.stacks.key_changes import Change as Change
 from flota.stacks.key_changes import compared, compose_keys, fields_compared
+from flota.stacks.last_deploys import LastDeploys
 from flota.stacks.model import Stack, StackState
 from flota.stacks.one_shots import as_job, may_be_converted, run_once
 from flota.stacks.pruning import deployed, entry
 from flota.stacks.records import used_versions
-from flota.stacks.sharing import declared_file_sharing, declared_sharing
 from flota.stacks.translation.existing_objects import adapted, network_differences
 from flota.stacks.translation.to_compose import (
     network_tree,
@@ -187,10 +188,11 @@ def plan(
     """
     steps = [_network(network.annotations.name, stack_state, stack, network) for network in stack.networks]
     revisions = list(revisions)
-    files = _FilePlanner(stack, stack_state, since, revisions)
+    last_deploys = LastDeploys(revisions)
+    files = _FilePlanner(stack, stack_state, since, last_deploys)
     steps += files.declared_steps(same_secret)
     steps += files.restoring_steps()
-    services = _ServicePlanner(stack, stack_state, since, resolve_image, leaves_jobs, revisions)
+    services = _ServicePlanner(stack, stack_state, since, resolve_image, leaves_jobs, last_deploys)
     for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
         steps.append(services.step(with_versions(service, files.versions["secret"], files.versions["config"])))
     leftovers = _leftovers(stack, stack_state)
@@ -209,11 +211,9 @@ def plan(
 class _FilePlanner:
     """Plans a stack's secrets and configs, and collects the version that each name stands for."""
 
-    def __init__(
-        self, stack: Stack, state: StackState, since: Baseline | None, revisions: Collection[StoredRevision]
-    ) -> None:
+    def __init__(self, stack: Stack, state: StackState, since: Baseline | None, last_deploys: LastDeploys) -> None:
         self._stack = stack
-        self._revisions = revisions
+        self._last_deploys = last_deploys
         self._state = state
         self._since = since
         self._mounted = {kind: state.mounted(kind) for kind in KINDS}
@@ -276,14 +276,13 @@ class _FilePlanner:
     def _relabel(self, kind: str, spec: SecretSpec | ConfigSpec, existing: File) -> Step:
         name = spec.annotations.name
         labels = labels_wanted(spec, existing)
-        if SHARED in existing.spec.annotations.labels:
-            declared = declared_file_sharing(self._revisions, entry(kind, full_name(existing)))
-            if declared is not None:
-                keep_sharing(labels, existing.spec.annotations.labels, declared)
+        live = existing.spec.annotations.labels
+        entries = self._last_deploys.unnamed_sharing(entry(kind, full_name(existing)), shared_with(live))
+        kept = unnamed.keep_sharing(labels, live, entries)
         changes = compared({"labels": dict(existing.spec.annotations.labels)}, {"labels": labels})
         activating = self._activation(kind, existing) if name == name_of(existing) else {}
         relabelled = type(spec)(annotations=Annotations(name=full_name(existing), labels=labels | activating))
-        note = _becomes_current(existing) if activating else ""
+        note = _becomes_current(existing) if activating else unnamed.described(kept)
         if GENERATED in spec.annotations.labels and GENERATED not in existing.spec.annotations.labels:
             note = "it exists, so it keeps its value and none is generated"
         action: Action = "change" if changes or activating else "same"
@@ -319,15 +318,15 @@ class _ServicePlanner:
         since: Baseline | None,
         resolve_image: str,
         leaves_jobs: bool,
-        revisions: Iterable[StoredRevision],
+        last_deploys: LastDeploys,
     ) -> None:
-        self._stack_name = stack.name
+        self._stack = stack
         self._state = state
         self._since = since
         self._resolve_image = resolve_image
         self._leaves_jobs = leaves_jobs
         self._one_shots = run_once(stack.services)
-        self._declared_sharing = declared_sharing(revisions, state.services.values())
+        self._last_deploys = last_deploys
         self._network_names = {id: network.spec.annotations.name for id, network in state.all_networks.items()}
 
     def step(self, spec: ServiceSpec) -> Step:
@@ -342,6 +341,9 @@ class _ServicePlanner:
         elif (update := self._difference(self._since, declared, existing)) is not None:
             step = self._write(update.spec, declared, update.fields)
             spec = update.spec
+            if self._since.restores and update.fields and step.action == "same":
+                # Entries that stay are no drift.
+                return Step("service", name, "same", note=step.note, declared=declared)
         else:
             return Step("service", name, "same", declared=declared)
         if self._leaves_jobs and (is_one_shot or (is_job and not asks_for_runs(spec))):
@@ -380,17 +382,42 @@ class _ServicePlanner:
     def _write(self, spec: ServiceSpec, declared: ServiceSpec, fields: frozenset[str] | None) -> Step:
         name = spec.annotations.name
         existing = self._state.services.get(name, Service())
-        if SHARED in existing.spec.annotations.labels:
-            spec = copy.deepcopy(spec)
-            keep_sharing(spec.annotations.labels, existing.spec.annotations.labels, self._declared_sharing[name])
-        step = _service(spec, self._state, self._stack_name, self._network_names)
-        return replace(step, spec=spec, object_id=existing.id, declared=declared, fields=fields)
+        kept = []
+        if entries := self._unnamed(existing, spec):
+            asked, spec = spec, copy.deepcopy(spec)
+            kept = unnamed.keep(spec, self._trusted(existing.spec), entries)
+            if fields is not None:
+                # Of the fields that the kept entries affect, write only those that still differ.
+                affected = differing_fields(asked, spec)
+                differing = differing_fields(by_names(existing.spec, self._network_names), spec)
+                fields = fields - affected | affected & differing
+        step = _service(spec, self._state, self._stack.name, self._network_names)
+        note = step.note if step.action == "refuse" else "; ".join(filter(None, (step.note, unnamed.described(kept))))
+        return replace(step, note=note, spec=spec, object_id=existing.id, declared=declared, fields=fields)
+
+    def _unnamed(self, existing: Service, spec: ServiceSpec) -> set[str]:
+        """Return the entries of `existing` that `spec` lacks, and that stay."""
+        named, since = unnamed.entries_of(spec), self._since
+        undoes_scaling = since is not None and (since.undoes_drift or since.restores)
+        if undoes_scaling or spec.annotations.name not in self._stack.unnamed_replicas:
+            named.add(unnamed.REPLICAS)
+        entries = self._last_deploys.unnamed(existing, named)
+        return entries if self._stack.restored is None else unnamed.compatible(spec, existing.spec, entries)
+
+    def _trusted(self, live: ServiceSpec) -> ServiceSpec:
+        """Return `live` without backup commands through which an operator could use the service's new host access."""
+        if live.annotations.name not in self._state.untrusted_commands:
+            return live
+        trusted = copy.deepcopy(live)
+        for backup in trusted.backups:
+            backup.before = backup.after = backup.verify_command = ""
+        return trusted
 
 
 def _unwritten(job: Step) -> Step:
     """Return the step of a job that a rollback leaves as it is."""
     if job.action == "same":
-        return Step("service", job.name, "same", declared=job.declared)
+        return Step("service", job.name, "same", note=job.note, declared=job.declared)
     return Step("service", job.name, "keep", note=RUNS_AGAIN, declared=job.declared)
 
 

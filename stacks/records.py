@@ -134,7 +134,9 @@ def next_revision(draft: bytes, past: Sequence[StoredRevision], summary: str, no
     newest = unpack(past[0].content) if past else None
     if newest is not None and not summary and _is_same(newest, revision):
         same = copy.deepcopy(past[0])
-        if any(getattr(newest, name) != getattr(revision, name) for name in ("versions", "pinned_versions", "sharing")):
+        details = ("versions", "pinned_versions", "sharing", "single_replicas")
+        if any(getattr(newest, name) != getattr(revision, name) for name in details):
+            newest.single_replicas[:] = revision.single_replicas
             newest.versions[:] = revision.versions
             newest.pinned_versions[:] = revision.pinned_versions
             newest.sharing.update(revision.sharing)
@@ -162,7 +164,10 @@ def _content(revision: StackRevision) -> list[bytes]:
 def stack_of(name: str, revision: StackRevision) -> Stack:
     """A revision as a stack to deploy. Its secrets and configs must still exist."""
     external = [(kind, each) for kind in KINDS for each in sorted(named_by(revision.services, kind))]
-    return Stack(name, list(revision.services), list(revision.networks), external=external, restored=revision)
+    stack = Stack(name, list(revision.services), list(revision.networks), external=external, restored=revision)
+    single = {spec.annotations.name for spec in revision.services if spec.replicated.replicas == 1}
+    stack.unnamed_replicas = single.difference(revision.single_replicas)
+    return stack
 
 
 class Trimmed(NamedTuple):

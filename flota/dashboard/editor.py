@@ -26,12 +26,13 @@ from flota.dashboard.actions import done, field_of, reason_of
 from flota.dashboard.pages import browser_session_of, require, session_of, show
 from flota.dashboard.stacks import require_stack, start_job
 from flota.specs.errors import BadValue
-from flota.specs.sharing import keep_sharing, shared_with
 from flota.specs.syntax.units import format_size
+from flota.stacks import unnamed
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.difference import by_names, changed_fields, differing_fields
 from flota.stacks.editing import Deployed, read_edited, written_image
 from flota.stacks.errors import ComposeError
+from flota.stacks.last_deploys import named_by
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState
 from flota.stacks.plan import DeployPlan
 from flota.stacks.records import CONVERGED, unpack
@@ -181,13 +182,14 @@ def _changed_since(deployed: Deployed) -> list[str]:
     return [
         name
         for spec in deployed.revision.services
-        if (name := spec.annotations.name) not in running or _is_undone(running[name], spec)
+        if (name := spec.annotations.name) not in running
+        or _is_undone(running[name], spec, named_by(deployed.revision, spec))
     ]
 
 
-def _is_undone(running: ServiceSpec, declared: ServiceSpec) -> bool:
+def _is_undone(running: ServiceSpec, declared: ServiceSpec, named: set[str]) -> bool:
     wanted = copy.deepcopy(declared)
-    keep_sharing(wanted.annotations.labels, running.annotations.labels, shared_with(declared.annotations.labels))
+    unnamed.keep(wanted, running, unnamed.entries_of(running) - named)
     # The editor keeps the digest that a webhook or a followed tag has brought.
     compare = changed_fields if written_image(running) == written_image(declared) else differing_fields
     return bool(compare(running, wanted))

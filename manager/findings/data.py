@@ -1,7 +1,6 @@
 """Findings about data that a change leaves behind, or no longer protects."""
 
 import asyncio
-import json
 from collections.abc import Iterable, Iterator
 from posixpath import normpath
 
@@ -19,7 +18,6 @@ from flota.specs.node_names import node_name
 from flota.specs.passwords import hidden
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.backup_rules import mount_of
-from flota.specs.volumes.backup_syntax import plan_tree
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import (
     data_binds,
@@ -51,9 +49,8 @@ def ended_protection(before: ServiceSpec, after: ServiceSpec | None) -> Iterator
         text = f"the {'scheduled ' if kept else ''}backups of volume {volume} to {target} end"
         if after is None:
             yield Finding(f"{text}; existing backups are kept")
-            continue
-        entry = json.dumps(plan_tree(plan), ensure_ascii=False).replace("$", "$$")
-        yield _loss(text, f"to keep them, give the service `x-flota: {{backups: [{entry}]}}`, or use --backup-add")
+        else:
+            yield _loss(text, "to keep them, add the plan again")
     copies = {
         mount.source: mount.volume_copies
         for mount in (after or ServiceSpec()).task.container.mounts

@@ -59,6 +59,8 @@ def translate(project: Project, name: str, *, building: bool = False, preview: b
         for key, service in project.tree["services"].items():
             if "restart_policy" in service.get("deploy", {}):
                 stack.explicit_restarts.append(scoped(name, key))
+            if service.get("deploy", {}).get("replicas") is None:
+                stack.unnamed_replicas.add(scoped(name, key))
         stack.builds, stack.ambiguous_images = builds, ambiguous
         return stack
     except ComposeError as error:

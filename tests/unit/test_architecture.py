@@ -34,7 +34,7 @@ MAY_IMPORT = {
     "flota.node": {"flota.reverse_proxy", "flota.manager", "flota.worker", "flota.overlay", "flota.rpc", "flota.v1"},
     "flota.lab": {"flota.worker", "flota.rpc", "flota.v1"},
     "flota.simulation": {"flota.manager", "flota.stacks", "flota.specs", "flota.v1"},
-    "flota.docker_api": {"flota.specs", "flota.rpc", "flota.v1"},
+    "flota.docker_api": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.client": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.checkout": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.dashboard": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},

@@ -19,8 +19,15 @@ if TYPE_CHECKING:
     from flota.stacks.plan import Action, Change, DeployPlan, Step
 
 CHANGES = 2
-_SIGNS = {"create": "+", "change": "~", "remove": "-", "refuse": "!", "keep": "·"}
-_COLOURS = {"create": "green", "change": "yellow", "remove": "red", "refuse": "red", "keep": "bright_black"}
+_SIGNS = {"create": "+", "change": "~", "remove": "-", "refuse": "!", "keep": "·", "same": "·"}
+_COLOURS = {
+    "create": "green",
+    "change": "yellow",
+    "remove": "red",
+    "refuse": "red",
+    "keep": "bright_black",
+    "same": "bright_black",
+}
 _LONGEST = 200
 
 
@@ -46,7 +53,7 @@ def show_plan(made: DeployPlan, warnings: Collection[str], form: str | None, sho
 
 def lines(plan: DeployPlan) -> Iterable[str]:
     """The plan as text."""
-    shown = [step for step in plan.steps if step.action != "same"]
+    shown = [step for step in plan.steps if step.action != "same" or step.note]
     if not plan.changes:
         yield f"No changes: stack {plan.stack} is what the files say."
     else:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from flota.docker_api import rotations, sharing
+from flota.docker_api import rotations, stack_deploys
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import original_spec, requests
 from flota.model.networks.network_options import DEFAULT_NETWORK, HOST, NONE
@@ -111,7 +111,7 @@ async def create(call: Call) -> web.StreamResponse:
     warnings += [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
     warnings += await rotations.resolve_external(call, spec, ServiceSpec())
     spec.task.container.registry_auth = call.registry_auth()
-    as_given = original_spec.remember(given, sharing.declared(call, given, spec, None))
+    as_given = original_spec.remember(given, stack_deploys.last_deploy(call, given, spec, None))
     request = CreateServiceRequest(spec=spec, as_given=as_given, deployed_services=_note_deployed(call, spec))
     made = await call.backend.control.CreateService(request)
     warnings += call.backend.image_warnings.take(spec.task.container.image)
@@ -140,8 +140,9 @@ async def update(call: Call) -> web.StreamResponse:
         if call.version < (1, 44) and not container.part("Privileges").has("NoNewPrivileges"):
             # Clients older than API 1.44 do not know NoNewPrivileges, and would otherwise clear it.
             request.spec.task.container.no_new_privileges = stored.service.spec.task.container.no_new_privileges
-        request.as_given = original_spec.remember(given, sharing.declared(call, given, request.spec, stored.service))
-        warnings += sharing.keep(call, given, request.spec, stored.service)
+        last_deploy = stack_deploys.last_deploy(call, given, request.spec, stored.service)
+        request.as_given = original_spec.remember(given, last_deploy)
+        warnings += await stack_deploys.keep_unnamed(call, given, request.spec, stored.service)
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
             warnings += await _follow_labels(call, request.spec, stored.service.spec)
         warnings += await _stay_on_default_network(call, request.spec, stored.service)

@@ -8,7 +8,6 @@ effect, even if another client has changed the service since.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
 from functools import cache, reduce
 from typing import Any
 
@@ -16,7 +15,7 @@ from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import InvalidArgument
 from flota.specs.defaults import with_defaults
 from flota.specs.docker_api.shown_spec import service_spec
-from flota.specs.sharing import RECORD_KEY
+from flota.stacks.last_deploys import DockerDeploy
 from flota.v1.specs_pb2 import ServiceSpec
 
 Json = dict[str, Any]
@@ -42,8 +41,8 @@ _OF_MOUNT: dict[str, tuple[Any, ...]] = {
 _APPARMOR = {"default": "", "disabled": "unconfined"}
 
 
-def remember(given: Fields, shared_with: Collection[str] | None = None) -> bytes:
-    """Serialize the details of the request that the stored spec will lose, and the sharing that its file declares."""
+def remember(given: Fields, last_deploy: DockerDeploy | None = None) -> bytes:
+    """Serialize the details of the request that the stored spec will lose, and what its last file has named."""
     container = _part(given, _CONTAINER)
     mounts = {each.text("Target"): _unstored(each, _OF_MOUNT) for each in container.parts("Mounts")}
     notes = {
@@ -52,8 +51,8 @@ def remember(given: Fields, shared_with: Collection[str] | None = None) -> bytes
         "container": _unstored(container, _OF_CONTAINER),
         "mounts": {target: values for target, values in mounts.items() if values},
     }
-    if shared_with is not None:
-        notes[RECORD_KEY] = sorted(shared_with)
+    if last_deploy is not None:
+        notes |= last_deploy._asdict()
     return json.dumps(notes, separators=(",", ":")).encode()
 
 

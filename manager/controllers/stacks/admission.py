@@ -184,9 +184,9 @@ class Submission:
         live = self._live_specs(planned)
 
         def fields_of(step: Step) -> Collection[str]:
-            if step.declared is None or step.name not in live:
+            if not isinstance(step.spec, ServiceSpec) or step.name not in live:
                 return ()
-            return differing_fields(live[step.name], step.declared)
+            return differing_fields(live[step.name], step.spec)
 
         changed = [step for step in steps if step.action != "same" and not step.untouched]
         fields = await asyncio.to_thread(lambda: {step.name: fields_of(step) for step in changed})

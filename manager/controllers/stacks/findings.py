@@ -13,7 +13,6 @@ from flota.manager.operations import Operation
 from flota.manager.operations.registry_logins import ignored_login
 from flota.manager.store import Store, Transaction
 from flota.specs.findings import POLLED_IMAGE_TAKEN_BACK, Finding, Severity, by_severity
-from flota.specs.sharing import kept_sharing, shared_with
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Stack
 
@@ -30,22 +29,18 @@ async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Plann
     stack = planned.stack
     shown = set((tx.stacks.by_name(stack.name) or Stack()).shown_notes)
     rotated = [*of_versions(store, tx, planned.plan, planned.state), *withdrawn_certificates(store, tx)]
-    located = map(stack.located, (*forecast, *_of_kept_settings(tx, planned)))
+    located = map(stack.located, (*forecast, *_of_kept_logins(tx, planned)))
     findings = by_severity([*planned.warnings, *rotated, *unexpected_runs(planned), *located, *stack.notes])
     new = [finding for finding in findings if finding.severity > Severity.NOTE or _digest(finding) not in shown]
     return limited(new)
 
 
-def _of_kept_settings(tx: Transaction, planned: Planned) -> Iterator[Finding]:
-    """Name the services that keep their login or their sharing, although the deploy asks for another."""
+def _of_kept_logins(tx: Transaction, planned: Planned) -> Iterator[Finding]:
+    """Name the services that keep their login, although the deploy asks for another."""
     for step in planned.plan.steps:
         if not isinstance(step.spec, ServiceSpec) or (service := tx.services.by_name(step.name)) is None:
             continue
         yield from (finding.but(service=step.name) for finding in ignored_login(step.spec, service.spec))
-        if step.declared and shared_with(service.spec.annotations.labels) - shared_with(
-            step.declared.annotations.labels
-        ):
-            yield kept_sharing(service.spec).but(service=step.name, severity=Severity.NOTE)
 
 
 def limited(findings: list[Finding]) -> list[Finding]:

@@ -1,6 +1,7 @@
 """Finds the writes that give a service its first host access. Until such a write, operators may change what it runs."""
 
 import copy
+from collections.abc import Mapping
 
 from flota.manager.access.permissions import stack_of
 from flota.manager.access.privileged_settings import holds
@@ -9,6 +10,8 @@ from flota.manager.store import Transaction
 from flota.manager.store.versions import table_of
 from flota.specs.versions import KINDS
 from flota.stacks.difference import differences_in_what_runs, merged
+from flota.stacks.model import Stack
+from flota.stacks.unnamed import has_commands
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -22,6 +25,16 @@ def first_host_access(tx: Transaction, stack: str, spec: ServiceSpec, live: Serv
     """Return the `host_access` of `spec`, unless `live` has host access too."""
     access = host_access(tx, stack, spec)
     return "" if access and live is not None and host_access(tx, stack, live) else access
+
+
+def with_untrusted_commands(tx: Transaction, stack: Stack, existing: Mapping[str, Service]) -> set[str]:
+    """Return the names of the services with backup commands to which `stack` gives their first host access."""
+    names = set()
+    for spec in stack.services:
+        live = existing.get(spec.annotations.name, Service()).spec
+        if any(map(has_commands, live.backups)) and first_host_access(tx, stack.name, spec, live):
+            names.add(spec.annotations.name)
+    return names
 
 
 def drop_later_changes(tx: Transaction, spec: ServiceSpec, planned: ServiceSpec, stored: Service) -> str:

@@ -13,6 +13,7 @@ from flota.manager.controllers.stacks import network_modes, rotations
 from flota.manager.controllers.stacks.added_names import withhold_names
 from flota.manager.controllers.stacks.credentials import add_credentials, without_passwords
 from flota.manager.controllers.stacks.data_guard import check_data_kept
+from flota.manager.controllers.stacks.first_host_access import with_untrusted_commands
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.rolled_back import polled_images_taken_back
 from flota.manager.controllers.stacks.writes import write
@@ -213,6 +214,7 @@ class _Planner:
         seen.secrets, unreadable = _as_seen_by(self._caller, self.state.secrets)
         seen.all_networks = {network.id: network for network in store.networks}
         seen.resolved = resolution.versions
+        seen.untrusted_commands = with_untrusted_commands(self.tx, stack, services)
         for spec in stack.secrets:
             if (name := spec.annotations.name) in unreadable and not spec.generate_length:
                 text = f"the content of secret {name} is not compared with the file: your role may not read it"

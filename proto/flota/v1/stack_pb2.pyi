@@ -165,6 +165,7 @@ class StackSpec(_message.Message):
     NOTES_FIELD_NUMBER: _builtins.int
     LOCATIONS_FIELD_NUMBER: _builtins.int
     EXPLICIT_RESTARTS_FIELD_NUMBER: _builtins.int
+    UNNAMED_REPLICAS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """In the order of their deployment."""
@@ -203,6 +204,10 @@ class StackSpec(_message.Message):
     def explicit_restarts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the services for which the files set a restart policy. A spec does not tell "any" from the default."""
 
+    @_builtins.property
+    def unnamed_replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services whose files do not name their replicas."""
+
     def __init__(
         self,
         *,
@@ -217,10 +222,11 @@ class StackSpec(_message.Message):
         notes: _abc.Iterable[_findings_pb2.Finding] | None = ...,
         locations: _abc.Mapping[_builtins.str, _findings_pb2.FileLocation] | None = ...,
         explicit_restarts: _abc.Iterable[_builtins.str] | None = ...,
+        unnamed_replicas: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -519,6 +525,7 @@ class StackRevision(_message.Message):
     VERSIONS_FIELD_NUMBER: _builtins.int
     PINNED_VERSIONS_FIELD_NUMBER: _builtins.int
     SHARING_FIELD_NUMBER: _builtins.int
+    SINGLE_REPLICAS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     LISTS_WARNINGS_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
@@ -560,6 +567,10 @@ class StackRevision(_message.Message):
         """The label flota.shared-with that the files give each secret and config, by "KIND NAME". Empty before 0.10.0."""
 
     @_builtins.property
+    def single_replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services whose files say `replicas: 1`, which a spec cannot tell from the default. Empty before 0.11.0."""
+
+    @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in StackSpec."""
 
@@ -582,13 +593,14 @@ class StackRevision(_message.Message):
         versions: _abc.Iterable[_builtins.str] | None = ...,
         pinned_versions: _abc.Iterable[_builtins.str] | None = ...,
         sharing: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        single_replicas: _abc.Iterable[_builtins.str] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         lists_warnings: _builtins.bool = ...,
         compose: Global___StackSource | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "source", b"source", "stack", b"stack", "summary", b"summary", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -107,7 +107,7 @@ async def test_a_deploy_ends_only_a_sharing_that_its_file_had_and_names_who_lose
     plan = await site.deploy(f"{sharing_file(second)}# Again.\n")
     assert site.daemon.cluster.service("shop_web").spec.annotations.labels.get(SHARED) == wanted
     assert ("no longer shared with blog, which closes routes of blog_web" in plan) == ("blog" in first)
-    assert ("it stays shared with" in plan) == ("blog" not in first)
+    assert ("it keeps what no file has named: sharing with" in plan) == ("blog" not in first)
 
 
 def config_file(stacks: str) -> str:

@@ -236,17 +236,14 @@ async def test_every_way_to_remove_a_service_says_that_its_backups_end(clients: 
         assert "the backups of volume shop_a to nas end" in "".join(await way())
 
 
-async def test_a_sync_announces_the_end_of_backups_that_were_added_by_hand_and_its_remedy_keeps_them(clients) -> None:
-    clients.serve_git(file())
+async def test_a_sync_keeps_backups_that_were_added_by_hand_and_undoes_scaling(clients) -> None:
+    clients.serve_git(file().replace("      replicas: 1\n", "").replace("a:/data", "a:/data:ro"))
     assert not await clients.cli("stack follow shop --git git://git.test/shop")
-    add = "service update -d --backup-add to=nas,schedule=@daily,keep-daily=7 shop_db"
-    await clients.cli(add)
+    await clients.cli("service update -d --replicas 2 --backup-add to=nas,schedule=@daily,keep-daily=7 shop_db")
     plans = list(clients.daemon.cluster.service("shop_db").spec.backups)
-    (remedy,) = re.findall("backups of volume shop_a to nas end.*`(.*)`", await clients.cli("stack sync shop"))
-    await clients.cli(add)
-    clients.git.push(file(more=remedy))
-    assert not await clients.cli("stack sync shop")
-    assert list(clients.daemon.cluster.service("shop_db").spec.backups) == plans
+    assert "backups" not in await clients.cli("stack sync shop")
+    spec = clients.daemon.cluster.service("shop_db").spec
+    assert (list(spec.backups), spec.replicated.replicas) == (plans, 1)
 
 
 @pytest.mark.parametrize(

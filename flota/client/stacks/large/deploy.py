@@ -33,15 +33,17 @@ from flota.specs.services.convergence import Convergence
 from flota.stacks import changes as planned
 from flota.stacks import records
 from flota.stacks.additions import apply_additions
+from flota.stacks.difference import by_names, is_any_different
 from flota.stacks.fingerprint import same_secret
 from flota.stacks.plan import DeployPlan
 from flota.stacks.plan import plan as make_plan
+from flota.stacks.unnamed import has_commands
 from flota.v1 import control_pb2 as api
 from flota.v1.stack_pb2 import StackChange, StackEvent
 
 if TYPE_CHECKING:
     from flota.client.session import Session
-    from flota.stacks.model import Stack
+    from flota.stacks.model import Stack, StackState
     from flota.v1.objects_pb2 import Service
 
 _VERBS = {planned.CREATE: "Create", planned.UPDATE: "Update", planned.REMOVE: "Remove"}
@@ -98,6 +100,7 @@ async def _plan(
     networks = (await session.control.ListNetworks(api.ListNetworksRequest())).networks
     existing.all_networks = {network.id: network for network in networks}
     existing.resolved = await external_versions(session, stack, existing) if stack.restored is None else {}
+    existing.untrusted_commands = _with_untrusted_commands(stack, existing)
     # Comparing a secret's content takes a slow hash.
     made = await asyncio.to_thread(
         make_plan,
@@ -115,6 +118,19 @@ async def _plan(
     changes = planned.deploy_changes(made, stack, detach=options.detach, source=options.source, deployed_by=who())
     versions = {service.id: service.meta.version.index for service in existing.services.values()}
     return made, changes, await first_refusal(session, stack.name, changes, versions, is_deploy=not keep_objects)
+
+
+def _with_untrusted_commands(stack: Stack, existing: StackState) -> set[str]:
+    """Only the managers know what gives host access, so any change of a task that an operator has written may."""
+    networks = {id: network.spec.annotations.name for id, network in existing.all_networks.items()}
+    names = set()
+    for spec in stack.services:
+        live = existing.services.get(spec.annotations.name)
+        if live is None or not live.written_by_operator or not any(map(has_commands, live.spec.backups)):
+            continue
+        if is_any_different(by_names(live.spec, networks), spec, ["task"]):
+            names.add(spec.annotations.name)
+    return names
 
 
 async def first_refusal(
