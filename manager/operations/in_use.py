@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
+from flota.manager.certificates.internal_ca import is_internal
 from flota.manager.operations.reference_locks import Claims
 from flota.manager.operations.references import publishes
 from flota.manager.store import Transaction
@@ -26,7 +27,7 @@ from flota.manager.store.schema import KINDS
 from flota.manager.store.versions import secret_in_effect, secrets_for
 from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
-from flota.model.routes.reverse_proxy import CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
+from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.auth.site_certificates import summary, wildcard_of
 from flota.rpc.errors import FailedPrecondition
@@ -41,6 +42,7 @@ from flota.specs.versions import (
     name_of,
 )
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
+from flota.v1.routes_pb2 import HttpRoute
 
 _NAMED = 10
 NOTIFIER = "notifier"
@@ -161,6 +163,8 @@ def _by_purpose(tx: Transaction, obj: Secret | Config) -> list[Use]:
     # The managers automatically replace a certificate that they obtained themselves.
     if isinstance(obj, Secret) and purpose == CERTIFICATE and ISSUER not in labels:
         return routes_needing(tx, obj)
+    if purpose == AUTHORITY:
+        return _internal_routes(tx)
     if isinstance(obj, Secret) and purpose == DNS and any(one.spec.acme.dns_command for one in tx.clusters):
         return [] if _others(tx, obj) else [_ACME]
     return []
@@ -186,6 +190,15 @@ def routes_needing(tx: Transaction, secret: Secret) -> list[Use]:
     covered = {host for host in hosts if host in names or wildcard_of(host) in names}
     others = {name for other in _others(tx, secret) for name in _host_names(other)} if covered else set()
     return [Use("route", host, yields=True) for host in covered if others.isdisjoint((host, wildcard_of(host)))]
+
+
+def _internal_routes(tx: Transaction) -> list[Use]:
+    """Return the route hosts whose clients trust the swarm's own authority. The leader would replace it silently."""
+    domains = [domain for cluster in tx.clusters for domain in cluster.spec.internal_domains]
+    routes = (route for service in tx.services for route in service.spec.routes)
+    hosts = {route.host for route in routes if route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH}
+    hosts.update(map(host_of, tx.clusters))
+    return [Use("route", host, yields=True) for host in hosts if is_internal(host, domains)]
 
 
 def _others(tx: Transaction, secret: Secret) -> list[Secret]:

@@ -9,8 +9,8 @@ from flota.model.routes.reverse_proxy import MIDDLEWARES, PURPOSE
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.specs.dashboard import ROLES
 from flota.specs.ownership import SHARED, STACK
+from flota.stacks.last_deploys import LastDeploys
 from flota.stacks.records import pack
-from flota.stacks.sharing import declared_file_sharing
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import CreateServiceRequest, UpdateServiceRequest
 from flota.v1.objects_pb2 import Config
@@ -139,5 +139,5 @@ async def test_a_config_keeps_the_sharing_set_by_hand_until_a_file_has_named_it(
 
 def test_the_sharing_of_a_config_that_an_earlier_release_has_deployed_is_unknown() -> None:
     revisions = [StoredRevision(content=pack(StackRevision(objects=["config old"])))]
-    assert declared_file_sharing(revisions, "config old") is None
-    assert declared_file_sharing(revisions, "config by-hand") == set()
+    assert not LastDeploys(revisions).unnamed_sharing("config old", frozenset({"blog"}))
+    assert LastDeploys(revisions).unnamed_sharing("config by-hand", frozenset({"blog"})) == {"sharing with blog"}

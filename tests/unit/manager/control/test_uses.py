@@ -9,12 +9,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from flota.manager.operations import git_sync, notifiers, secrets_and_configs, services
-from flota.model.routes.reverse_proxy import CERTIFICATE, ISSUER, MIDDLEWARES, PURPOSE, USERS
+from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListUsesRequest
 from flota.v1.following_pb2 import FollowSpec
+from flota.v1.objects_pb2 import Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from tests.unit.manager.control.middlewares import ROUTER, labels
 from tests.unit.manager.control.users import OPERATOR, copy, named
@@ -89,6 +90,19 @@ async def test_a_certificate_is_in_use_until_another_covers_its_routes(swarm):
     await secret(swarm, "obtained", certificate("a.example.com"), CERTIFICATE, **{ISSUER: "acme"})
     await remove(swarm, "old")
     await remove(swarm, "obtained")
+
+
+@pytest.mark.parametrize(("host", "is_used"), [("a.corp.test", True), ("a.example.com", False)])
+async def test_the_swarms_own_authority_is_in_use_while_a_route_is_in_its_domains(swarm, host, is_used):
+    cluster = copy(swarm.cluster.store.cluster)
+    cluster.spec.internal_domains.append("corp.test")
+    await swarm.cluster.put(cluster)
+    await swarm.cluster.put(Secret(id="ca", spec=SecretSpec(annotations=named("internal-ca", **{PURPOSE: AUTHORITY}))))
+    await swarm.create("", "web", f"routes {{ host: '{host}' }}")
+    if is_used:
+        with pytest.raises(FailedPrecondition, match=r"internal-ca is in use by route a\.corp\.test;"):
+            await remove(swarm, "internal-ca")
+    await remove(swarm, "internal-ca", force=is_used)
 
 
 def certificate(host):
