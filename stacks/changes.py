@@ -10,14 +10,16 @@ from typing import Any
 
 from flota.model.error_reasons import Reason
 from flota.specs.rollout.slots import GOALS, Goal
+from flota.specs.versions import full_name
 from flota.stacks.fingerprint import LABEL, fingerprint
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState, storable
 from flota.stacks.plan import DeployPlan, Step
+from flota.stacks.pruning import external_by_hand
 from flota.stacks.records import MAX_BYTES, pack, unpack, without_credentials
 from flota.stacks.versions import is_generated
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.stack_pb2 import FieldPaths, StackChange, StackEvent, StackRevision
+from flota.v1.stack_pb2 import FieldPaths, StackChange, StackEvent, StackRevision, StoredRevision
 from flota.v1.types_pb2 import Dependency
 
 CREATE, UPDATE, REMOVE = StackChange.ACTION_CREATE, StackChange.ACTION_UPDATE, StackChange.ACTION_REMOVE
@@ -72,20 +74,25 @@ def deploy_changes(
     return changes
 
 
-def removal_changes(existing: StackState, detach: bool) -> list[StackChange]:
-    """Return the changes that remove a stack. With `detach`, wait for tasks only if a later removal needs it."""
+def removal_changes(existing: StackState, detach: bool, revisions: Iterable[StoredRevision] = ()) -> list[StackChange]:
+    """Return the changes that remove a stack. With `detach`, wait for tasks only if a removal needs it. Slow."""
+    external = [(kind, full_name(obj)) for kind, obj in external_by_hand(existing, revisions)]
     generated = sorted(name for name, secret in existing.secrets.items() if is_generated(secret))
     steps = [
         Step(kind, name, "remove", object_id=obj.id)
         for kind in ("secret", "config", "network")
         for name, obj in sorted(getattr(existing, f"{kind}s").items())
-        if kind != "secret" or name not in generated
+        if (kind != "secret" or name not in generated) and (kind, name) not in external
     ]
     changes = list(_service_removals(existing.services))
     changes += _object_removals(steps, [service.id for service in existing.services.values()], detach, "")
     changes += [
         _warning(f"the generated secret {name} is kept, as volumes are (`flota secret rm` removes it)")
         for name in generated
+    ]
+    changes += [
+        _warning(f"the external {kind} {name} is kept, as it was made by hand (`flota {kind} rm` removes it)")
+        for kind, name in external
     ]
     return [*changes, StackChange(action=StackChange.ACTION_REMOVE_HISTORY)]
 

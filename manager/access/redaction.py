@@ -181,7 +181,7 @@ def shown_node(node: Node) -> Node:
 
 def shown_secret(secret: Secret) -> Secret:
     """Return the secret without its data. Its hash is kept only if the caller could read the data by mounting it."""
-    copy = Secret(id=secret.id, meta=secret.meta)
+    copy = Secret(id=secret.id, meta=secret.meta, is_adopted=secret.is_adopted)
     copy.spec.annotations.CopyFrom(secret.spec.annotations)
     if FINGERPRINT in secret.spec.annotations.labels and not may_read_secret(current_caller(), secret):
         del copy.spec.annotations.labels[FINGERPRINT]

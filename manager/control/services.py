@@ -6,6 +6,7 @@ from typing import Any
 from flota.manager.access.permissions import may_change, stack_of
 from flota.manager.access.redaction import shown_service
 from flota.manager.control.base import ControlBase, spec_of
+from flota.manager.control.hand_backs import check_not_handed_back
 from flota.manager.controllers.stacks.lock import clients_lock
 from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.services import of_changes
@@ -73,6 +74,7 @@ class Services(ControlBase):
         Raises InvalidArgument, NotFound (a reference), AlreadyExists (the name, a port), Unsupported.
         """
         spec, id = spec_of("service", request), self._id_for(request)
+        await check_not_handed_back(self._operations, stack_of(spec.annotations))
 
         def create(tx: Transaction, op: Operation) -> Service:
             service = create_as_requested(tx, op, request, spec, id)

@@ -10,6 +10,7 @@ from typing import Any
 from flota.manager.access.permissions import check_stack
 from flota.manager.access.redaction import hide_in_specs, shown_revision
 from flota.manager.control.base import ControlBase
+from flota.manager.control.hand_backs import check_not_handed_back
 from flota.manager.controllers.stacks import evidence, history, lock, members, queues, release
 from flota.manager.controllers.stacks.admission import Submission, started_by
 from flota.manager.controllers.stacks.findings import of_deploy
@@ -90,6 +91,8 @@ class Stacks(ControlBase):
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
         """The lock, release and history of a stack; all are empty for an unknown name. Raises PermissionDenied."""
         store, name = await self._fresh(), request.name
+        if request.refuses_handed_back:
+            await check_not_handed_back(self._operations, name)
         if request.with_source:
             # Require permission to change the stack. The Compose source has comments and disabled services, which
             # viewers cannot see in any spec.
@@ -138,6 +141,7 @@ class Stacks(ControlBase):
         """Accept a deploy. Raises OutOfSequence (ask again), or the error of the first change that is refused."""
         if not request.input.HasField("spec"):
             raise InvalidArgument("the request has no stack spec")
+        await check_not_handed_back(self._operations, request.name)
         with self._submission("ApplyStack", request) as submission:
             await submission.deploy(request.input, request.source, request.plan_digest)
         return api.ApplyStackResponse(run_id=submission.run_id)

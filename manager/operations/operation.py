@@ -49,6 +49,8 @@ class Operations:
     # Whether no reachable node has the image with this id, digest or full name. False while that is uncertain.
     is_image_lost: Callable[[str], bool] = lambda reference: False
     check_task: CheckTask | None = None
+    # Whether Docker on the node with this id runs this project, which was handed back to it.
+    docker_runs_project: Callable[[str, str], Awaitable[bool]] | None = None
     # Starts fetching the images of a deploy's scheduled jobs, and returns a function that gives the warnings.
     fetch_job_images: Callable[[Iterable[ServiceSpec], bool], Callable[[], Awaitable[list[str]]]] | None = None
     claims: Claims = field(default_factory=Claims)

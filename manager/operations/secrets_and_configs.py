@@ -111,6 +111,7 @@ def create_file(
     if isinstance(made, Config):
         check_revision(tx, op, made)
     made.supplier = supplier_name(op.caller_in(tx))
+    made.is_adopted = stack_of(made.spec.annotations) != stack_of(spec.annotations)
     with noting_variables(tx, op.caller_in(tx), made):
         tx.create(made)
     return made

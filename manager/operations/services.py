@@ -73,7 +73,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.specs.volumes.writers import data_binds
 from flota.v1.objects_pb2 import Service
-from flota.v1.releases_pb2 import Gate
+from flota.v1.releases_pb2 import Gate, ReleaseConfig
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
@@ -120,6 +120,7 @@ def create_service(
     service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=_storable(as_given))
     _note_explicit_monitors(service, asked, () if has_passed else UPDATE_CONFIGS)
     service.takes_additions = True
+    _note_release_command(service, asked if goes_back else ServiceSpec())
     _complete(tx, op, service.spec, None)
     if not goes_back:
         check_template_work(tx, service.spec, None)
@@ -279,6 +280,8 @@ def _with_spec(
 def _as_new_revision(tx: Transaction, op: Operation, changed: Service, stored: Service, origin: Origin) -> Service:
     """Begin the update to a changed spec, and record both specs in the history."""
     _begin_update(tx, op, changed, stored)
+    if not (origin.is_stored or origin.is_rollback):
+        _note_release_command(changed, stored.spec)
     _note_follower(tx, op, changed, stored)
     record_update(changed)
     if origin.is_rollback:
@@ -318,6 +321,12 @@ def _note_explicit_monitors(service: Service, asked: ServiceSpec, known: Collect
     given = [name for name in UPDATE_CONFIGS if name in known or omits_defaults(asked)]
     default = Duration(seconds=MONITOR_SECONDS)
     service.explicit_monitors[:] = [name for name in given if getattr(asked, name).monitor == default]
+
+
+def _note_release_command(service: Service, before: ServiceSpec) -> None:
+    """Set `earlier_release` when the release command is first added or changed."""
+    if service.spec.release.command != before.release.command and not service.HasField("earlier_release"):
+        service.earlier_release.CopyFrom(ReleaseConfig(command=before.release.command))
 
 
 def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:

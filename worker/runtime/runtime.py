@@ -46,6 +46,7 @@ from flota.worker.runtime import (
     cgroup_tuning,
     debug_target,
     image_volumes,
+    left_files,
     limits,
     machine,
     mounts,
@@ -286,6 +287,10 @@ class Runtime:
     def log_file(self, container_id: str) -> Path:
         """The container's log, written by conmon."""
         return self._directories.paths(container_id).log
+
+    def has_left_files(self, container_id: str, number: int, target: str) -> bool:
+        """Whether the container has left files in its anonymous volume with this index. Blocks. Raises OSError."""
+        return left_files.has_left_files(self._directories.paths(container_id), number, target)
 
     def has_written(self, container_id: str, number: int) -> bool:
         """Whether the container has changed files in its image mount with this index. Blocks."""

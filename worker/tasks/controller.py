@@ -81,7 +81,7 @@ from flota.worker.tasks.state_machine import (
 )
 from flota.worker.tasks.status import StatusTracker, TaskFacts
 from flota.worker.tasks.teardown import STUCK, Teardown
-from flota.worker.tasks.written_files import following_writes
+from flota.worker.tasks.written_files import following_writes, unless_files_are_lost
 
 _log = structlog.get_logger("tasks")
 
@@ -325,7 +325,8 @@ class Controller:
         if is_over(self.status.state):
             await self._teardown.leave_networks()
         else:
-            await self._report_end(await self._live_with_lease())
+            outcome = await self._live_with_lease()
+            await self._report_end(await unless_files_are_lost(outcome, self.task, self._parts.containers))
         await self._clean_up()
 
     async def _live_with_lease(self) -> Outcome:

@@ -1,12 +1,14 @@
-"""Notices a task's writes to its copies of shipped files, so that users learn of them before a crash loses them."""
+"""Notices the writes that end with a task: to its copies of shipped files, and in place of a volume that it lacks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from flota.base.background import cancel
+from flota.model.task_states import is_release
 from flota.v1.objects_pb2 import Task
 from flota.worker.tasks.dependencies import Containers
+from flota.worker.tasks.state_machine import COMPLETE, FAILED, Outcome
 
 # Seconds between checks. The interval doubles, because a check may read the status of every file.
 _FIRST_INTERVAL, _MAX_INTERVAL = 2.0, 60.0
@@ -32,3 +34,18 @@ async def following_writes(task: Task, containers: Containers, report: Callable[
         yield
     finally:
         await cancel(following)
+
+
+async def unless_files_are_lost(outcome: Outcome, task: Task, containers: Containers) -> Outcome:
+    """Return the outcome of a command, or a failure if it has succeeded but left files in place of a volume."""
+    for index, volume in sorted(task.left_out_volumes.items()) if outcome.state == COMPLETE else ():
+        target = task.spec.container.mounts[index].target
+        with suppress(OSError):
+            if await asyncio.to_thread(containers.has_left_files, task.id, index, target):
+                remedy = "make it a pre_start step" if is_release(task) else "use `flota run --volumes` or `flota exec`"
+                error = (
+                    f"volume {volume} is not mounted, so the files that the command left at {target} are lost: "
+                    f"{remedy}, or give the volume on-loss=empty if its files are disposable"
+                )
+                return Outcome(FAILED, "failed", error, outcome.exit)
+    return outcome

@@ -18,7 +18,7 @@ from flota.cli.session import Session, with_session
 from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
-    from flota.v1.objects_pb2 import Service, Task
+    from flota.v1.objects_pb2 import Task
 
 # These options are refused right after the service's name, because they would become arguments of the image's
 # entrypoint. Put `--` before them to pass them on.
@@ -62,7 +62,8 @@ async def run(
 ) -> None:
     """Run a command once in a new task with a service's image, variables, secrets and networks.
 
-    This also works if the service is crashing, asleep or stopped. The exit status is the command's.
+    This also works if the service is crashing, asleep or stopped. The exit status is the command's, or 1 if it
+    leaves files where a volume of the service is not mounted.
 
     With --volumes, SERVICE.SLOT names one replica that does not work. The command runs in its place, on its volumes,
     and the replica starts again afterwards.
@@ -92,8 +93,6 @@ async def run(
         process=process,
     )
     task = (await session.control.CreateRunTask(request)).task
-    if not volumes:
-        _warn_of_volumes(session, found)
     task = await one_off.until_started(session, task)
     if entrypoint is None:
         _warn_of_entrypoint(session, task)
@@ -108,16 +107,6 @@ def _words(entrypoint: str) -> list[str]:
         return shlex.split(entrypoint)
     except ValueError as error:
         raise BadFlag(f"invalid --entrypoint {entrypoint!r}: {str(error).lower()}") from None
-
-
-def _warn_of_volumes(session: Session, service: Service) -> None:
-    from flota.v1.types_pb2 import Mount
-
-    for mount in service.spec.task.container.mounts:
-        if mount.type == Mount.TYPE_VOLUME:
-            name = f"volume {mount.source}" if mount.source else "the anonymous volume"
-            advice = "--volumes mounts it" if mount.source else "flota exec reaches a task's own"
-            session.warn(f"{name} is not mounted, so what the command writes to {mount.target} is lost: {advice}")
 
 
 def _warn_of_entrypoint(session: Session, task: Task) -> None:

@@ -11,13 +11,13 @@ import grpc
 from flota.client import volume_data
 from flota.client.errors import Refused
 from flota.client.stacks.inventory import services_of
-from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
+from flota.specs.volumes import hand_backs
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.control_pb2 import ListNodesRequest
 from flota.v1.local_pb2 import ListVolumesRequest
-from flota.v1.types_pb2 import NodeRole, NodeState
+from flota.v1.types_pb2 import NodeState
 from flota.v1.volumes_pb2 import ListNodeVolumesRequest
 
 if TYPE_CHECKING:
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Node
     from flota.v1.types_pb2 import Volume
 
-# Seconds for all nodes together. Each node gives its Docker two.
-_TIMEOUT = 4.0
 _MAX_CONCURRENT = 32
 
 
@@ -43,21 +41,12 @@ async def check_not_handed_back(session: Session, name: str) -> None:
                 running.append(node_name(node))
 
     with suppress(TimeoutError, grpc.aio.AioRpcError):
-        async with asyncio.timeout(_TIMEOUT):
+        async with asyncio.timeout(hand_backs.TIMEOUT):
             nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
-            ready = [node for node in nodes if node.status.state == NodeState.NODE_STATE_READY]
-            asked = [node for node in ready if name in node.description.handed_back]
-            if not asked and not await services_of(session, name):
-                # A hand-back runs on a manager, whose description shows it only after some seconds.
-                asked = [node for node in ready if node.role == NodeRole.NODE_ROLE_MANAGER]
+            asked = hand_backs.nodes_to_ask(nodes, name, has_services=bool(await services_of(session, name)))
             await asyncio.gather(*map(ask, asked))
     if running:
-        project = shell_words(name)
-        raise Refused(
-            f"stack {name} was handed back, and Docker on {min(running)} runs it with newer data than flota has. "
-            f"To move it in again, run there: flota stack deploy --take-over {project}; to deploy on flota's older "
-            f"data on purpose, first run there: docker compose -p {project} stop"
-        )
+        raise Refused(hand_backs.refusal(name, min(running)))
 
 
 async def left_in_docker(session: Session, stack: Stack) -> list[Finding]:
@@ -81,7 +70,7 @@ async def left_in_docker(session: Session, stack: Stack) -> list[Finding]:
                 holders.setdefault(name, []).append(node_name(node))
 
     with suppress(TimeoutError, grpc.aio.AioRpcError):
-        async with asyncio.timeout(_TIMEOUT):
+        async with asyncio.timeout(hand_backs.TIMEOUT):
             nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
             names -= {volume.name for node in nodes for volume in node.description.volumes if not volume.is_empty}
             ready = [node for node in nodes if node.status.state == NodeState.NODE_STATE_READY]

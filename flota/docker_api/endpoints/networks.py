@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 from aiohttp import web
 
-from flota.docker_api import local_containers, selection
+from flota.docker_api import local_containers, selection, stack_deploys
 from flota.docker_api.failures import HttpFailure
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import container, requests
@@ -191,6 +191,7 @@ async def create(call: Call) -> web.StreamResponse:
             made = await _create_local(call, spec)
         case "overlay" | "macvlan" | "ipvlan":
             await _refuse_namesake(call, name, is_local=False)
+            await stack_deploys.check_not_handed_back(call, spec.annotations)
             made = (await call.backend.control.CreateNetwork(CreateNetworkRequest(spec=spec))).network
         case driver:
             raise Unsupported(

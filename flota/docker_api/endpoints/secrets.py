@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from flota.docker_api import stack_deploys
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import requests
 from flota.model.stack_records import RECORD, is_record
@@ -29,13 +30,14 @@ from flota.v1.types_pb2 import Version
 
 
 async def secrets(call: Call) -> web.StreamResponse:
-    """List matching secrets, without their data. A filter on the stack label excludes generated secrets."""
+    """List matching secrets, without their data. A filter on the stack label excludes those that outlast it."""
     wanted = call.filters(FILES)
     existing = list((await call.backend.control.ListSecrets(ListSecretsRequest())).secrets)
     if any(label.startswith(STACK) for label in wanted.get("label")):
         # `docker stack rm` removes every secret that this filter matches, but keeps the stack's volumes. The data in
         # those volumes depends on the generated secrets, so these secrets must survive too.
         existing = [each for each in existing if GENERATED not in each.spec.annotations.labels]
+    existing = await stack_deploys.without_external(call, wanted.get("label"), existing)
     return answer([responses.secret(secret) for secret in select(FILES, wanted, existing, Secret())])
 
 
@@ -49,6 +51,7 @@ async def secret(call: Call) -> web.StreamResponse:
 async def create_secret(call: Call) -> web.StreamResponse:
     """Create a secret."""
     request = CreateSecretRequest(spec=requests.secret_spec(await call.body()))
+    await stack_deploys.check_not_handed_back(call, request.spec.annotations)
     return answer({"ID": (await call.backend.control.CreateSecret(request)).secret.id}, 201)
 
 
@@ -78,6 +81,7 @@ async def configs(call: Call) -> web.StreamResponse:
     records = any(label.startswith((RECORD, STACK)) for label in wanted.get("label"))
     stored = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
     existing = [each for each in stored if not is_record(each)]
+    existing = await stack_deploys.without_external(call, wanted.get("label"), existing)
     if records:
         # The managers return stack revisions only if the request filters on the record label.
         request = ListConfigsRequest(filters=ListFilters(labels={RECORD: ""}))
@@ -96,6 +100,7 @@ async def config(call: Call) -> web.StreamResponse:
 async def create_config(call: Call) -> web.StreamResponse:
     """Create a config."""
     request = CreateConfigRequest(spec=requests.config_spec(await call.body()))
+    await stack_deploys.check_not_handed_back(call, request.spec.annotations)
     return answer({"ID": (await call.backend.control.CreateConfig(request)).config.id}, 201)
 
 

@@ -16,6 +16,7 @@ from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import evidence, lock, members, queues, release, supplied_inputs
 from flota.manager.controllers.stacks.findings import limited, of_deploy, remember_notes
+from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.order import in_release_order
 from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
 from flota.manager.controllers.stacks.rolled_back import left_by_commit
@@ -203,7 +204,8 @@ class Submission:
         run = await self._new_run()
         if run is not None:
             state = state_of(self.store, self.name)
-            changes = removal_changes(state, self.options.detach)
+            past = revisions(self.store, self.name)
+            changes = await asyncio.to_thread(removal_changes, state, self.options.detach, past)
             tx = await self._try(state, changes)
             findings = await of_changes(tx, self.op, changes_in(tx))
             await self._accept(run, state, changes, limited(findings))

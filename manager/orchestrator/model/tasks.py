@@ -3,6 +3,7 @@
 They make no decisions and do not write to the store. Based on SwarmKit's manager/orchestrator/task.go.
 """
 
+import copy
 from collections.abc import Sequence
 from random import Random
 from typing import TypeAlias
@@ -24,7 +25,16 @@ from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import slice_ends_in
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.types_pb2 import Driver, HealthConfig, Mount, NodeAvailability, NodeState, RestartPolicy, TaskState
+from flota.v1.types_pb2 import (
+    Driver,
+    HealthConfig,
+    Mount,
+    NodeAvailability,
+    NodeState,
+    OnLoss,
+    RestartPolicy,
+    TaskState,
+)
 
 Desired: TypeAlias = "TaskState.ValueType"
 
@@ -98,10 +108,11 @@ def set_state(task: Task, state: "TaskState.ValueType", message: str, now: float
     task.status.applied_at.CopyFrom(timestamp(now))
 
 
-def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = False) -> None:
+def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = False, checks_files: bool = True) -> None:
     """Turn a new task into a one-time run of `command`, without ports, aliases, fixed addresses or health check.
 
-    Volumes are also removed, unless `keeps_volumes` is set.
+    Volumes are also removed, unless `keeps_volumes` is set. With `checks_files`, the task fails if it leaves files
+    where the service has a volume with data.
     """
     task.measured = False
     task.ClearField("endpoint")
@@ -109,9 +120,8 @@ def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = Fa
     spec, container = task.spec, task.spec.container
     container.args[:] = command
     container.healthcheck.CopyFrom(HealthConfig(test=["NONE"]))
-    for index in reversed(range(len(container.mounts))):
-        if container.mounts[index].type == Mount.TYPE_VOLUME and not keeps_volumes:
-            del container.mounts[index]
+    if not keeps_volumes:
+        _leave_volumes_out(task, checks_files)
     spec.restart.CopyFrom(RestartPolicy(condition=RestartPolicy.CONDITION_NONE))
     name = task.service_annotations.name
     kept = [
@@ -123,6 +133,17 @@ def make_command(task: Task, command: Sequence[str], *, keeps_volumes: bool = Fa
     for attachment in spec.networks:
         del attachment.aliases[:], attachment.addresses[:]
         attachment.driver_options.pop(STABLE_ADDRESS_OPTION, None)
+
+
+def _leave_volumes_out(task: Task, checks_files: bool) -> None:
+    mounts = task.spec.container.mounts
+    volumes = [copy.deepcopy(mount) for mount in mounts if mount.type == Mount.TYPE_VOLUME]
+    for mount in volumes:
+        mounts.remove(mount)
+    for mount in volumes if checks_files else ():
+        if mount.source and not mount.read_only and mount.volume_on_loss != OnLoss.ON_LOSS_EMPTY:
+            task.left_out_volumes[len(mounts)] = mount.source
+            mounts.add(type=Mount.TYPE_VOLUME, target=mount.target)
 
 
 def with_desired_state(task: Task, desired: Desired, now: float, why: str = "", by: str = ORCHESTRATOR) -> Task:

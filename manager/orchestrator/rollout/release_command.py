@@ -111,10 +111,12 @@ def _timeout(service: Service) -> float:
 def _new_task(service: Service, world: World) -> Task:
     task = new_slot_task(service, RELEASE_SLOT, world, _COMPLETE, why="runs the release command", by=UPDATE)
     task.gate_attempt = service.gate.attempt
-    make_command(task, service.spec.release.command)
     # Add the once-per-service `pre_start` steps, and mount the network shares that they may write to.
     spec, container = service.spec, task.spec.container
     task.runs_service_steps = bool(service_steps(spec)) and not runs_service_steps_in_task(spec)
+    # A command that release 0.10.0 has accepted may leave files, so that its next update does not fail.
+    is_new = service.HasField("earlier_release") and service.earlier_release.command != spec.release.command
+    make_command(task, spec.release.command, checks_files=is_new and not task.runs_service_steps)
     del container.pre_start[:], container.post_start[:], container.pre_stop[:]
     if task.runs_service_steps:
         container.pre_start.extend(service_steps(spec))

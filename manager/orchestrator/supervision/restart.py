@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.model.tasks import is_gone
-from flota.model.task_states import is_wanted, short_name
+from flota.manager.orchestrator.supervision.lost_nodes.replacing import may_have_started
+from flota.model.task_states import is_presumed_lost, is_terminal, is_wanted, short_name
 from flota.specs.defaults import STOP_GRACE_SECONDS
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import (
@@ -29,7 +30,7 @@ from flota.specs.rollout.lifecycle import (
 )
 from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
-from flota.specs.services.service_tasks import has_done_its_work, is_job
+from flota.specs.services.service_tasks import has_done_its_work, is_job, is_scheduled
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import RestartPolicy, TaskState
@@ -60,14 +61,23 @@ def _attempts(task: Task, slot: Iterable[Task]) -> tuple[int, list[float]]:
     return len(times), times
 
 
-def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
-    """Whether `task`, which has terminated or must leave its node, is replaced. `slot` is its slot's history."""
+def should_restart(service: Service, task: Task, slot: Sequence[Task], *, is_lost: bool = False) -> bool:
+    """Whether `task`, which has terminated or must leave its node, is replaced. `slot` is its slot's history.
+
+    `is_lost`: its node is unreachable, although the task is not yet marked as presumed lost.
+    """
     policy = task.spec.restart
     repeats = policy.condition == RestartPolicy.CONDITION_ANY and not is_job(service)
     is_done = task.status.state == TaskState.TASK_STATE_COMPLETE and not repeats
-    if is_done or policy.condition == RestartPolicy.CONDITION_NONE:
+    if is_done or policy.condition == RestartPolicy.CONDITION_NONE or _may_still_do_its_run(service, task, is_lost):
         return False
     return not policy.max_attempts or not ended_by_itself(task) or _attempts(task, slot)[0] < policy.max_attempts
+
+
+def _may_still_do_its_run(service: Service, task: Task, is_lost: bool) -> bool:
+    """Whether a replacement could execute a scheduled run twice. The service's own `lost_after` accepts that."""
+    is_unknown = (is_presumed_lost(task) or (is_lost and may_have_started(task))) and not is_terminal(task)
+    return is_unknown and is_scheduled(service) and not service.spec.lost_after.ByteSize()
 
 
 def should_keep_running(task: Task) -> bool:
@@ -166,6 +176,8 @@ def no_restart_in_words(service: Service, task: Task) -> str:
         return "it has done its work"
     if policy.condition == RestartPolicy.CONDITION_NONE:
         return "given up: its restart condition is none"
+    if is_scheduled(service) and not is_terminal(task):
+        return "given up: it may still be working, and a run is not executed twice"
     window = policy.window.seconds + policy.window.nanos / 1e9
     within = f" within {window:g} s" if window else ""
     return f"given up: its restart attempts are used up ({policy.max_attempts}{within})"

@@ -229,11 +229,12 @@ def _restart(service: Service, slot: Slot, task: Task, world: World) -> Group:
     """Shut down a task that has ended, and replace it if its restart policy allows that."""
     why = why_ended(task, world.node(task.node_id))
     is_replaced = any(_takes_over(service, other, task, world) for other in slot.others(task))
-    is_given_up = not is_replaced and not should_restart(service, task, slot.tasks)
+    is_lost = replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world)
+    is_given_up = not is_replaced and not should_restart(service, task, slot.tasks, is_lost=is_lost)
     message = f"{why}; {no_restart_in_words(service, task)}" if is_given_up else why
     stopped = with_desired_state(task, TaskState.TASK_STATE_SHUTDOWN, world.now, message, RESTART)
     stopped.failed_move = is_given_up and has_failed_move(service, task)
-    if replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
+    if is_lost:
         replacing.set_aside(stopped, task)
     if is_given_up and task is not slot.newest:
         # The newest task determines whether the slot is refilled. Make this task sort after the newer task that an

@@ -5,6 +5,7 @@ from typing import Any
 from flota.manager.access.permissions import check_stack, known_stacks
 from flota.manager.access.redaction import hide_in_volumes
 from flota.manager.access.volume_rights import admit_volume, stack_of_volume
+from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.volumes.commands import acceptance
 from flota.manager.volumes.commands.data_calls import DataCalls
 from flota.rpc.auth.callers import current_caller
@@ -96,3 +97,10 @@ def _node(node_id: str) -> str:
     if not node_id:
         raise InvalidArgument("node_id is missing: which node?")
     return node_id
+
+
+async def docker_runs_project(nodes: NodeCalls, node_id: str, project: str) -> bool:
+    """Ask a node whether its Docker runs a project that was handed back. Raises FlotaError."""
+    # `names` only keeps the answer short.
+    request = ListVolumesRequest(names=[project], project=project)
+    return (await nodes.ask(node_id, f"{_SERVICE}ListVolumes", request, ListVolumesResponse)).docker_runs_project

@@ -1713,20 +1713,24 @@ class GetStackRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     WITH_REVISIONS_FIELD_NUMBER: _builtins.int
     WITH_SOURCE_FIELD_NUMBER: _builtins.int
+    REFUSES_HANDED_BACK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     with_revisions: _builtins.bool
     with_source: _builtins.bool
     """Include the newest revision's Compose source. Only for callers who may change the stack."""
+    refuses_handed_back: _builtins.bool
+    """Fail as a deploy would if Docker runs the stack after a hand-back."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         with_revisions: _builtins.bool = ...,
         with_source: _builtins.bool = ...,
+        refuses_handed_back: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "with_revisions", b"with_revisions", "with_source", b"with_source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "refuses_handed_back", b"refuses_handed_back", "with_revisions", b"with_revisions", "with_source", b"with_source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -136,9 +136,10 @@ def test_cp_copies_a_tree_there_and_back(scene: LabWithLaptop) -> None:
 
 
 def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: LabWithLaptop) -> None:
-    without = scene.ann("run", "shop_db", "test", "!", "-e", "/data")
-    assert without.returncode == 0
-    assert "volume data is not mounted" in without.stderr
+    tidy = scene.ann("run", "shop_db", "sh", "-c", "mkdir /data/a && echo row >/data/a/b && rm /data/a/b")
+    assert (tidy.returncode, tidy.stderr) == (0, "")
+    lost = scene.ann("run", "shop_db", "touch", "/data/rows")
+    assert (lost.returncode, "volume data is not mounted" in lost.stderr) == (1, True)
     assert "flota service stop shop_db" in scene.ann("run", "--volumes", "shop_db", "true").stderr
     scene.root("service", "stop", "shop_db")
     assert scene.ann("run", "--volumes", "shop_db.1", "ls", "-d", "/data").stdout == "/data\n"

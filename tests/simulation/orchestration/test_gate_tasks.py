@@ -1,6 +1,7 @@
 """The settings and network reachability of release command and canary tasks (docs/reference/releases.md)."""
 
 import asyncio
+import copy
 
 from flota.manager.dispatcher.networks.peers import Endpoint, peers_of
 from flota.model.task_states import is_ready
@@ -44,6 +45,22 @@ async def test_a_release_command_has_the_services_settings_but_no_volume_port_na
         ["true"],
         ["A=1"],
     )
-    assert (spec.placement.constraints, [one.target for one in container.mounts]) == (["node.hostname!=none"], ["/srv"])
+    assert (spec.placement.constraints, program.task.left_out_volumes) == (["node.hostname!=none"], {1: "data"})
+    assert [(one.source, one.target) for one in container.mounts] == [("/srv", "/srv"), ("", "/data")]
     assert (container.healthcheck.test, program.task.endpoint.ports) == (["NONE"], [])
     assert reached_by(world, program) == (False, False)
+
+
+@story(3)
+async def test_only_a_release_command_of_an_earlier_release_may_leave_files(world: FaultySwarm) -> None:
+    await set_swarm(world)
+    mounts = ["source=data,target=/data", "source=cache,target=/cache,on-loss=empty", "source=ro,target=/ro,readonly"]
+    web = await running(world, 1, mount_add=mounts)
+    earlier = copy.deepcopy(world.store.services.get(web.id))
+    earlier.spec.release.command.append("true")
+    await world.store.update(lambda tx: tx.update(earlier))
+    for number, command, checked in ((2, "true", []), (3, "migrate", ["data"]), (4, "migrate", ["data"])):
+        await web.update(image=f"app:{number}", release_command=command)
+        await asyncio.sleep(120)
+        (task,) = (one.task for one in web.releases() if one.task.spec.container.image == f"app:{number}")
+        assert list(task.left_out_volumes.values()) == checked

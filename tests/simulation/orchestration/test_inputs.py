@@ -25,6 +25,7 @@ from flota.specs.ownership import STACK
 from flota.specs.versions import ACTIVATED, OBJECT
 from flota.stacks.errors import ComposeError
 from flota.v1.audit_pb2 import ListAuditRequest
+from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.following_pb2 import FollowSpec, ReadCommitResponse
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
 from flota.v1.stack_pb2 import DeployInput, RunOptions
@@ -468,6 +469,19 @@ async def test_only_the_first_host_access_drops_her_changes(team, added, command
         assert (bool(spec.release.command), spec.replicated.replicas) == (command == "hers", 2)
         dropped = [text for text in world.status.warnings if "changes by hand are dropped" in text]
         assert ["command" in text and "(a bind mount)" in text for text in dropped] == [True] * (added == MOUNT)
+
+
+@pytest.mark.parametrize(("added", "command"), [("", "hers"), (", '/srv:/srv'", "")])
+@row("any deploy", "backup plans that no file has named")
+async def test_her_backup_plan_stays_but_its_commands_get_no_host_access(team, added, command):
+    async with team() as world:
+        await world.store.update(lambda tx: tx.create(BackupTarget(id="nas", name="nas", url="/nas")))
+        await world.follow(web("volumes: ['data:/data']", "volumes: {data: }"))
+        await world.by_hand(lambda spec: spec.backups.add(to="nas", before="hers"))
+        await world.push(web(f"volumes: ['data:/data'{added}]", "volumes: {data: }"))
+        await world.sync()
+        assert len(world.container().mounts) == 1 + bool(added)
+        assert [(plan.to, plan.before) for plan in world.service("shop_web").spec.backups] == [("nas", command)]
 
 
 @on_virtual_time

@@ -305,37 +305,60 @@ async def cut_off(world):
     return agent, task.id
 
 
-async def report_success(world, agent, task_id):
+async def report_end(world, agent, task_id, state=TaskState.TASK_STATE_COMPLETE):
     agent.running.clear()
     agent.alive = True
-    await agent.report(task_id, TaskState.TASK_STATE_COMPLETE)
+    await agent.report(task_id, state)
     await world.change_node(agent.node_id, lambda node: setattr(node.status, "state", NodeState.NODE_STATE_READY))
     await asyncio.sleep(10)
 
 
 @on_virtual_time
-async def test_a_lost_run_gets_a_replacement_task_which_is_dropped_when_the_first_reports_success():
+async def test_with_lost_after_a_run_gets_a_replacement_task_which_is_dropped_when_the_first_reports_success():
     async with jobs() as world:
         world.lasts = 1000
-        await world.add()
+        await world.add(f"{HOURLY} lost_after {{ duration {{ seconds: 15 }} }}")
         agent, task_id = await cut_off(world)
         await asyncio.sleep(60)
         assert world.started() == ["2026-01-01T01:00:00Z"] * 2
-        await report_success(world, agent, task_id)
+        await report_end(world, agent, task_id)
         assert (world.runs(), world.running()) == (["01:00 succeeded"], [])
 
 
 @pytest.mark.parametrize(("outage_seconds", "result"), [(120, "succeeded"), (600, "failed")])
+@pytest.mark.parametrize("policy", ["", NO_RESTART])
 @on_virtual_time
-async def test_without_restarts_a_run_executes_at_most_once(outage_seconds, result):
+async def test_a_run_on_an_unreachable_node_is_not_started_again(outage_seconds, result, policy):
     async with jobs() as world:
         world.lasts = 1000
-        await world.add(f"{HOURLY} {NO_RESTART}")
+        await change_cluster(world, lambda cluster: cluster.spec.lost_after.duration.FromSeconds(15))
+        await world.add(f"{HOURLY} {policy}")
         agent, task_id = await cut_off(world)
         await asyncio.sleep(outage_seconds)
-        await report_success(world, agent, task_id)
+        await report_end(world, agent, task_id)
         assert (world.runs(), len(world.made)) == ([f"01:00 {result}"], 1)
         assert result == "succeeded" or "may have done" in world.service().schedule_status.history[0].message
+
+
+@on_virtual_time
+async def test_a_failure_that_an_unreachable_node_reports_later_is_retried():
+    async with jobs() as world:
+        world.lasts = 1000
+        await world.add()
+        agent, task_id = await cut_off(world)
+        await asyncio.sleep(120)
+        await report_end(world, agent, task_id, TaskState.TASK_STATE_FAILED)
+        assert world.started() == ["2026-01-01T01:00:00Z"] * 2
+
+
+@on_virtual_time
+async def test_a_node_that_stays_unreachable_does_not_block_the_next_run():
+    async with jobs() as world:
+        world.lasts = 1000
+        await world.add()
+        await cut_off(world)
+        await world.until_time("02:30:00")
+        assert world.runs() == ["01:00 failed", "02:00 succeeded"]
 
 
 @on_virtual_time
@@ -415,7 +438,7 @@ async def test_a_step_forward_does_not_fail_a_run_whose_node_is_unreachable():
         await asyncio.sleep(60)
         await clock.step(600)
         await asyncio.sleep(60)
-        await report_success(world, agent, task_id)
+        await report_end(world, agent, task_id)
         assert world.runs() == ["01:00 succeeded"]
 
 

@@ -1,12 +1,15 @@
-"""What `docker stack deploy` keeps, by what the service's last deploy has named."""
+"""The rules of flota's stacks also hold for `docker stack deploy` and `docker stack rm`."""
+
+import json
 
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from flota.docker_api.backend import Backend
-from flota.docker_api.endpoints.services import ROUTES
+from flota.docker_api.endpoints import networks, secrets, services
 from flota.docker_api.server import application
 from flota.specs.ownership import SHARED, STACK
+from flota.v1.objects_pb2 import Config, Secret
 from tests.unit.cli.stacks import deploy, write
 
 pytestmark = pytest.mark.slow
@@ -31,19 +34,22 @@ class Docker:
             "TaskTemplate": {"ContainerSpec": {"Image": "app"}} | ({"Runtime": runtime} if runtime else {}),
             "Mode": {"Replicated": {} if replicas is None else {"Replicas": replicas}},
         }
-        return self._daemon.run(self._send(body))
+        while True:
+            stored = self._daemon.cluster.store.services.by_name("shop_web")
+            path = f"shop_web/update?version={stored.meta.version.index}" if stored else "create"
+            answer = self.send("POST", f"/services/{path}", body)
+            if "out of sequence" not in answer.get("message", ""):
+                return [answer["message"]] if "message" in answer else answer["Warnings"] or []
 
-    async def _send(self, body: dict) -> list[str]:
+    def send(self, method: str, path: str, body: dict | None = None):
+        return self._daemon.run(self._send(method, path, body))
+
+    async def _send(self, method: str, path: str, body: dict | None):
         backend = Backend(self._daemon.host)
-        server = TestServer(application(backend, ROUTES, lambda _: None))
+        server = TestServer(application(backend, [*services.ROUTES, *secrets.ROUTES, *networks.ROUTES], lambda _: None))
         try:
             async with TestClient(server, headers={"User-Agent": "Docker-Client/28.2.2 (linux)"}) as client:
-                while True:
-                    stored = self._daemon.cluster.store.services.by_name("shop_web")
-                    path = f"shop_web/update?version={stored.meta.version.index}" if stored else "create"
-                    response = await client.post(f"/services/{path}", json=body)
-                    if "out of sequence" not in await response.text():
-                        return (await response.json())["Warnings"] or []
+                return await (await client.request(method, path, json=body)).json()
         finally:
             await backend.close()
 
@@ -107,3 +113,45 @@ def test_the_last_deploy_counts_whichever_client_made_it(docker, by_hand, deploy
     by_hand(4, "blog")
     deploy_with_flota()
     assert docker.state == (4, "blog")
+
+
+@pytest.mark.parametrize("project", ["shop", "blog"])
+def test_a_stack_that_docker_runs_again_is_refused_at_its_first_object(docker, swarm, project):
+    async def runs_project(node_id: str, name: str) -> bool:
+        return name == project
+
+    swarm.operations.docker_runs_project = runs_project
+    body = {"Name": "shop_key", "Labels": {STACK: "shop"}, "Data": "eA=="}
+    answers = [docker.send("POST", f"/{kind}/create", body) for kind in ("secrets", "configs")]
+    for answer in (*answers, docker.deploy()):
+        assert ("stack shop was handed back" in str(answer)) == (project == "shop")
+    store = swarm.cluster.store
+    assert bool(store.services.by("stack", "shop") or store.secrets.by("stack", "shop")) == (project != "shop")
+
+
+EXTERNAL = """
+services: {web: {image: app, secrets: [key, own], configs: [site], deploy: {replicas: 0}}}
+secrets: {key: {external: true, name: shop_key}, own: {file: own.txt}}
+configs: {site: {external: true, name: shop_site}}
+"""
+
+
+def test_a_stacks_removal_keeps_external_objects_that_were_made_by_hand(docker, swarm, flota, tmp_path):
+    for kind, name in ((Secret, "shop_key"), (Secret, "shop_unused"), (Config, "shop_site")):
+        spec = {"annotations": {"name": name, "labels": {STACK: "shop"}}, "data": b"x"}
+        swarm.run(swarm.cluster.put(kind(id=name.replace("_", ""), spec=spec, supplier="ann")))
+    (tmp_path / "own.txt").write_text("x")
+    assert deploy(flota, write(tmp_path, EXTERNAL)).status == 0
+
+    by_label = json.dumps({"label": [f"{STACK}=shop"]})
+    listed = [
+        one["Spec"]["Name"]
+        for kind in ("secrets", "configs")
+        for one in docker.send("GET", f"/{kind}?filters={by_label}")
+    ]
+    assert sorted(listed) == ["shop.revision.1", "shop_own", "shop_unused"]
+    store = swarm.cluster.store
+    for _ in range(2):
+        done = flota("stack", "rm", "shop")
+        assert ("secret shop_key is kept" in done.err, "config shop_site is kept" in done.err) == (True, True)
+        assert [one.spec.annotations.name for one in (*store.secrets, *store.configs)] == ["shop_key", "shop_site"]

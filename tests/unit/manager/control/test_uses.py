@@ -8,14 +8,17 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.operations import git_sync, notifiers, secrets_and_configs, services
 from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.ownership import STACK
+from flota.stacks.pruning import external_by_hand
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListUsesRequest
 from flota.v1.following_pb2 import FollowSpec
-from flota.v1.objects_pb2 import Secret
+from flota.v1.objects_pb2 import Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from tests.unit.manager.control.middlewares import ROUTER, labels
 from tests.unit.manager.control.users import OPERATOR, copy, named
@@ -103,6 +106,16 @@ async def test_the_swarms_own_authority_is_in_use_while_a_route_is_in_its_domain
         with pytest.raises(FailedPrecondition, match=r"internal-ca is in use by route a\.corp\.test;"):
             await remove(swarm, "internal-ca")
     await remove(swarm, "internal-ca", force=is_used)
+
+
+async def test_without_revisions_an_operators_secret_outlasts_the_stack_if_no_deploy_has_labelled_it(swarm):
+    for name, given in (("shop_key", {}), ("shop_own", {STACK: "shop"})):
+        made = SecretSpec(annotations=named(name, **given), data=b"x")
+        await swarm.do("ben", secrets_and_configs.create_file, secrets_and_configs.SECRET, made)
+    state = state_of(swarm.cluster.store, "shop")
+    references = [{"secret_name": name} for name in state.secrets]
+    state.services = {"shop_web": Service(spec={"task": {"container": {"secrets": references}}})}
+    assert [secret.spec.annotations.name for _, secret in external_by_hand(state, [])] == ["shop_key"]
 
 
 def certificate(host):
