@@ -44,7 +44,7 @@ COMMIT_PARTIAL = Code(
     WARNING,
     meaning="A commit was deployed after a user's rollback, and has left services rolled back. The stack runs a mix "
     "that no commit describes.",
-    remedy="`flota stack sync STACK` deploys the whole commit, and overwrites all changes by hand. To keep the old "
+    remedy="`flota stack sync STACK` deploys the whole commit, and overwrites changes by hand. To keep the old "
     "version, revert its change in the repository.",
 )
 RELEASE_HELD = Code(
