@@ -18,6 +18,7 @@ from flota.v1.stack_pb2 import GetStackRequest
 from tests.addresses import free_address
 from tests.cluster.git_sync.repository import Repository
 from tests.cluster.images.registry import Registry
+from tests.cluster.shared_folders import unbound_source
 from tests.unit.worker.images.making import MadeImage, tar
 
 _PERIOD = 25.0
@@ -54,7 +55,9 @@ def pushing(storm, repeated, control):
         def script(kind):
             return f"echo {version} >/storm/{kind}-{version}; exec sleep 100000" if works else f"false {version}"
 
-        repository.commit({"compose.yml": _COMPOSE.format(script=script("commit"), folder=storm.folder)})
+        repository.commit(
+            {"compose.yml": _COMPOSE.format(script=script("commit"), folder=unbound_source(storm.folder))}
+        )
         layers = [busybox._layer(busybox.executable()), tar([("start", script("image").encode())])]
         registry.push(MadeImage(layers, compression="gzip"), "tagged:1")
 
@@ -84,7 +87,11 @@ def pushing(storm, repeated, control):
         storm.flota("stack", "follow", "--detach", "pushed", "--git", f"git://{address}/pushed", "--every", "2s")
         storm.flota(
             *("service", "create", "--detach", "--name", "tagged", "--init", "--follow-image-every", "2s"),
-            *("--mount", f"type=bind,source={storm.folder},target=/storm", f"{registry.address}/tagged:1"),
+            *(
+                "--mount",
+                f"type=bind,source={unbound_source(storm.folder)},target=/storm",
+                f"{registry.address}/tagged:1",
+            ),
             *("sh", "/start"),
         )
         with repeated(poll, 1.0):

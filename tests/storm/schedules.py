@@ -14,6 +14,7 @@ from datetime import datetime
 import grpc
 
 from flota.specs.schedules import all_runs, state_word
+from tests.cluster.shared_folders import unbound_source
 
 PERIOD = 10
 # The leader learns that a run has ended within _REPORT_LAG seconds. Runs resume within _RECOVERY seconds after a fault.
@@ -49,7 +50,14 @@ def begin(storm):
     hook.parent.mkdir(parents=True)
     hook.write_text(_HOOK)
     hook.chmod(0o755)
-    create = ("service", "create", "--detach", "--init", "--mount", f"type=bind,source={storm.folder},target=/storm")
+    create = (
+        "service",
+        "create",
+        "--detach",
+        "--init",
+        "--mount",
+        f"type=bind,source={unbound_source(storm.folder)},target=/storm",
+    )
     storm.flota(
         *(*create, "--name", "tick", "--mode", "replicated-job", "--schedule", f"@every {PERIOD}s"),
         *("--restart-condition", "none", "busybox:latest", "sh", "-c", _TICK),

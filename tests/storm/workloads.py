@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from tests.cluster.shared_folders import unbound_source
+
 NETWORK = "storm"
 # The prefix of services whose routes are faulty on purpose.
 FAULTY = "neighbour"
@@ -42,7 +44,7 @@ class Workload:
             *("--detach", "--name", self.name, "--network", NETWORK, "--restart-delay", "1s"),
             *(("--replicas", str(self.replicas)) if self.replicas else ("--mode", "global")),
             *(f"--env={name}={value}" for name, value in variables.items()),
-            *("--mount", f"type=bind,source={folder},target=/storm", "--stop-grace-period", "30s"),
+            *("--mount", f"type=bind,source={unbound_source(folder)},target=/storm", "--stop-grace-period", "30s"),
             *self.flags,
             *(() if "replicated-job" in self.flags else self.update_flags()),
             *(self.image, "sh", "/storm/witness.sh", self.script),

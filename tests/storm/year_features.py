@@ -7,6 +7,7 @@ from contextlib import closing
 from datetime import UTC, datetime
 
 from flota.lab import LabError
+from tests.cluster.shared_folders import unbound_source
 from tests.storm.features import Failed, Features, Wrong, expect
 
 _KEPT_BACKUPS = 2
@@ -21,7 +22,7 @@ class YearFeatures(Features):
         storm = self._storm
         create = ("service", "create", "--detach", "--init", "--mount")
         storm.flota(
-            *(*create, f"type=bind,source={self._folder},target=/storm", "--name", "daily"),
+            *(*create, f"type=bind,source={unbound_source(self._folder)},target=/storm", "--name", "daily"),
             *("--mode", "replicated-job", "--schedule", "@daily", "--catch-up", "25h"),
             *("busybox:latest", "sh", "-c", 'echo "$FLOTA_RUN" >>/storm/days'),
         )

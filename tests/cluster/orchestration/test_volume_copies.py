@@ -6,6 +6,7 @@ import tempfile
 from itertools import groupby
 from pathlib import Path
 
+from tests.cluster.shared_folders import unbound_source
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 from tests.storm.faults import suspended
@@ -64,7 +65,7 @@ def test_writers_fail_over_to_their_copies_when_their_node_stalls(make_lab) -> N
         m1.flota("node", "update", "--availability", "pause", "m1")
         copied = "copies=2,pause=10s"
         both = [f"source={name},target=/{name},{copied},every=2s,on-loss=copy,lease=5s" for name in ("data", "log")]
-        create("counter", COUNTER, *both, f"type=bind,source={share},target=/share")
+        create("counter", COUNTER, *both, f"type=bind,source={unbound_source(share)},target=/share")
         options = f"volume-opt=type=none,volume-opt=o=bind,volume-opt=device={share}"
         create("shared", WRITER, f"source=shared,target=/data,lease=5s,{options}")
         create("manual", WRITER, f"source=manual,target=/data,{copied},every=10s")

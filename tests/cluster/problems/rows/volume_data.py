@@ -145,8 +145,11 @@ def files_on_an_excluded_node(scene):
 
 @row("volume-split", "services", "gallery", "on w1 do not see the data of volume gallery on m1")
 def second_replica_on_another_node(scene):
-    scene.service("gallery", *ON_M1, "--mount", "source=gallery,target=/data", script="touch /data/a; exec sleep 1d")
+    mount = "source=gallery,target=/data"
+    scene.service("gallery", *ON_M1, "--mount", f"{mount},on-loss=empty", script="touch /data/a; exec sleep 1d")
+    # flota refuses to split a volume, but takes the replicas of a former cache as it finds them.
     scene.flota("service", "update", "--constraint-rm", ON_M1[1], "--replicas", "2", "gallery")
+    scene.flota("service", "update", "--mount-add", mount, "gallery")
     scene.run_fix((yield))
 
 
@@ -160,7 +163,7 @@ def node_label_in_a_volumes_name(scene):
     scene.run_fix(problem)
 
 
-@row("bind-source-missing", "services", "settler", "on m1: no other available node has it")
+@row("bind-source-missing", "services", "settler", "on m1: no other available node shares it")
 def created_directory_on_an_excluded_node(scene):
     (disk := scene.folder / "settler").mkdir()
     scene.nodes["m1"].exec(["mount", "-t", "tmpfs", "none", str(disk)])

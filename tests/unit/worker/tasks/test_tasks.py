@@ -237,6 +237,22 @@ async def test_a_volume_gets_no_new_writer_while_a_step_survives_sigkill(tmp_pat
     assert worker.reports == {"old": "SHUTDOWN", "new": "RUNNING"}
 
 
+@pytest.mark.parametrize(("source", "waits"), [("/srv/db", True), ("/var/run/docker.sock", False)])
+@virtual
+async def test_a_bind_source_gets_no_new_writer_while_another_service_stops(tmp_path: Path, source, waits) -> None:
+    old, new = named("old"), named("new")
+    for one in (old, new):
+        one.spec.container.mounts.add(type=Mount.TYPE_BIND, source=source, target="/data")
+    worker = Worker(tmp_path, Node(obeys={}))
+    worker.tasks.apply(update(old), complete=True)
+    await settle()
+    old.desired_state, new.service_id = TaskState.TASK_STATE_SHUTDOWN, "renamed"
+    worker.tasks.apply(update(old, new), complete=True)
+    await settle()
+    assert (worker.reports["old"], worker.reports["new"] != "RUNNING") == ("RUNNING", waits)
+    worker.journal.close()
+
+
 @pytest.mark.parametrize(("hook_seconds", "runs_again"), [(0, False), (20, True)])
 @virtual
 async def test_a_restarted_worker_repeats_only_an_unfinished_post_start_whatever_its_message(
