@@ -146,6 +146,9 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
     without = f"its tasks go on without the data on {hostname}"
     per_node = {mount.source for mount in forecast.per_node_volumes(spec, {}, tables) if not mount.volume_node_affinity}
     kept = set() if bind_homes.may_leave(spec) else {home.path for home in bind_homes.homes_of(task, tables)}
+    for path in sorted(kept):
+        text = f"{path} does not move: unless it is on a network file system, the task waits for {hostname}"
+        yield Finding(text, remedy="copy it to another node, and name that in a constraint", key="volumes")
     for mount in written_mounts(lasting_volumes(mounts)):
         name = expand(mount.source, task, node)
         volume = lineages.reported(node, name)

@@ -12,7 +12,7 @@ from flota.manager.volumes.moves.nodes import images_of
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import Mount, NodeAvailability, Volume
-from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, PassProgress
+from flota.v1.volume_transfers_pb2 import CheckTaskResponse, MeasureVolumesResponse, PassProgress
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.world import Faults
@@ -94,6 +94,7 @@ class Disks:
         await self.call("check", node.id)
         if node.id in self.without_paths:
             raise FailedPrecondition("there is no such path on this node")
+        return CheckTaskResponse(shared_sources=[mount.source for mount in task.spec.container.mounts])
 
     async def fetch_image(self, node_id, task):
         await self.call("image", node_id)

@@ -306,6 +306,7 @@ async def test_replicas_of_an_earlier_release_stay_together_or_apart(is_spread):
         assert [home.node_id for home in world.store.volume_homes] == ([] if is_spread else [first])
         await deploy(world, web=f"{web(3)}, environment: [V=2]")
         assert sorted(nodes(world, "web")) == placed
+        assert not await problems(world, "volume-split")
 
 
 @pytest.mark.parametrize("exists", [True, False])

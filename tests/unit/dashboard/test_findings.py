@@ -194,6 +194,8 @@ async def test_every_way_shows_the_same_finding(clients: Clients, before, after,
 async def test_every_way_to_drain_names_the_data_that_stays(clients: Clients) -> None:
     await clients.cli("node update --availability pause m1")
     await clients.deploy(file("path:/data"))
+    # This lets the task start without its data.
+    await clients.cli("service update -d --lost-after 15s shop_db")
     # No node can take the task, so that it stays for the next way.
     (node,) = (task.node_id for task in clients.store.tasks)
     for other in {other.id for other in clients.store.nodes} - {node}:

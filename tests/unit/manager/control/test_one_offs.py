@@ -33,6 +33,7 @@ from flota.worker.tasks.template import NodeFacts, expanded
 from tests.unit.manager.control.signatures import Registry, require
 from tests.unit.manager.control.users import BIND, volume
 from tests.unit.manager.problems.support import found
+from tests.unit.manager.volumes.objects import changed
 from tests.unit.worker.images.signing import SigningKey
 
 RUNNING, COMPLETE, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_SHUTDOWN
@@ -341,6 +342,7 @@ async def test_an_operator_debugs_as_root(swarm, web):
 async def test_a_run_task_is_pinned_to_a_replicas_node_if_the_volume_has_no_home_node(swarm):
     await swarm.cluster.add_node("w1")
     await swarm.create("ben", "web", volume("data") + " replicated { replicas: 2 }")
+    await swarm.cluster.put(changed(swarm.cluster.service("web"), shared_volumes=None))
     replica = await swarm.cluster.add_task("web", 1, "m1")
     assert (await run(swarm, volumes=True)).spec.placement.constraints == [f"node.id=={replica.node_id}"]
     assert not (await run(swarm)).spec.placement.constraints

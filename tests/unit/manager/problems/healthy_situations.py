@@ -364,7 +364,7 @@ TESTED_ELSEWHERE = {
     "volume-only-copy-left": "simulation/volumes/test_forgotten_copies.py::"
     "test_no_task_waits_for_the_copy_of_a_volume_that_a_user_removed",
     "volume-split": "simulation/orchestration/test_storage_plans.py::"
-    "test_a_deploy_warns_only_of_replicas_that_get_an_empty_volume",
+    "test_replicas_of_an_earlier_release_stay_together_or_apart",
     "volume-storage-changed": "simulation/volumes/test_lost_data.py::"
     "test_a_restore_in_place_is_not_mistaken_for_swapped_storage",
     "volume-write-failed": "cluster/runtime/test_write_errors.py::test_a_warning_without_a_failed_write_marks_nothing",

@@ -21,6 +21,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.volume_transfers_pb2 import (
     CancelVolumeMoveRequest,
+    CheckTaskResponse,
     ListVolumeMovesRequest,
     MeasureVolumesResponse,
     MoveVolumeRequest,
@@ -90,6 +91,8 @@ class Leader:
         # Only a node with the volume `conf` has the paths that tasks need.
         if all(volume.name != "conf" for volume in target.description.volumes):
             raise FailedPrecondition("no such path")
+        sources = (mount.source for mount in checked.spec.container.mounts)
+        return CheckTaskResponse(shared_sources=[source for source in sources if source != "/local"])
 
     async def fetch_image(self, node_id, future):
         self._called(f"image on {node_id}")
@@ -149,6 +152,9 @@ ONE_PER_NODE = service("db", "data", spec__task__placement__max_replicas=1)
 WITH_GPU = service("web", "logs", spec__task__resources__reservations__generic=[{"kind": "gpu", "count": 1}])
 BIG_JOB = changed(reserving("dump", "data,ro"), spec__replicated_job={})
 COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "free_files": 0}
+
+
+LOCAL = service("db", "data", "/local")
 
 
 @cases(
@@ -211,6 +217,7 @@ COPY_ON_B = {"copies": {"data": {"bytes": 100, "files": 2}}, "free_bytes": 0, "f
     overwrites_copy=("", {"b": COPY_ON_B}),
     keeps_copy=("too little room", {"b": COPY_ON_B}, home(copies=[copy_on("b")])),
     clones_copy=("", {"b": COPY_ON_B | {"has_reflinks": True}}, home(copies=[copy_on("b")])),
+    local_directory=("/local is not on a network file system", {}, LOCAL, task(of=LOCAL), node("b", "conf")),
     device_on_both=(
         "",
         {},
