@@ -10,6 +10,7 @@ from flota.manager.findings import data, drain_sources, interruptions, task_file
 from flota.manager.findings.failures import checking
 from flota.manager.findings.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.findings.reboots.plan import plan_drain
+from flota.manager.homes.placement import image_volumes
 from flota.manager.homes.preflight.bind_sources import CheckTask
 from flota.manager.store import Store
 from flota.model.task_states import is_replica, is_wanted
@@ -117,8 +118,15 @@ async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]
     if names := sorted({home.name for home in store.volume_homes if home.node_id == node.id} - taken_over):
         text = f"volume {', '.join(names)} stays on {node_name(node)}"
         findings.append(Finding(text, Severity.DATA_LOSS, remedy="`flota service ps` shows which tasks wait for it"))
+    for service in store.services:
+        holder = image_volumes.holder_of(service, store)
+        is_here = holder is not None and holder.node_id == node.id
+        for path in image_volumes.paths_at_risk(holder, service.spec.task) if is_here else ():
+            text = f"its files in its image's VOLUME {path} stay on {node_name(node)}"
+            remedy = "to start it without them, give it its own --lost-after, or an unnamed volume there"
+            findings += _about(service, [Finding(text, Severity.DATA_LOSS, remedy=remedy)])
     for service, task in tasks:
-        if is_wanted(task):
+        if is_wanted(task) and not image_volumes.bindings(task, store):
             # A constraint to a removed node would not help.
             findings += (finding.but(remedy="") for finding in _of_eviction(store, service, task, node))
             await asyncio.sleep(0)

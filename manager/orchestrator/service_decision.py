@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from flota.manager.changes import Group
 from flota.manager.clock import timestamp
+from flota.manager.homes.placement import image_volumes
 from flota.manager.operations import update_status
 from flota.manager.orchestrator.model.decisions import Decision, Key, World
 from flota.manager.orchestrator.model.task_version import updated_in_place
@@ -149,6 +150,7 @@ def _amend_tasks(service: Service, tasks: list[Task], world: World, decision: De
     if not is_job(service):
         decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
         decision.amendments += task_ports.amendments(service, tasks, world, decision)
+        decision.amendments += image_volumes.with_late_inheritance(service, world.tables)
     _record_blocked_stops(tasks, world, decision)
     _write_amendments(service, world, decision)
 

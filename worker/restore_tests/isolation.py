@@ -38,7 +38,7 @@ def isolate(task: Task, restored: Mapping[str, Path]) -> IsolatedTask:
     aliases = (alias for network in spec.networks for alias in network.aliases)
     names = dict.fromkeys(filter(None, [container.hostname, task.service_annotations.name, *aliases]))
     container.hosts.append(f"127.0.0.1 {' '.join(names)}")
-    for name in ("networks", "endpoint", "log_driver", "assigned_generic", "existing_volumes"):
+    for name in ("networks", "endpoint", "log_driver", "assigned_generic", "existing_volumes", "inherited_volumes"):
         result.task.ClearField(name)
     del spec.networks[:], container.devices[:]
     container.privileged = False

@@ -204,7 +204,7 @@ class Maker:
             else:
                 result.append(await self._volume(container, mount, paths, number, account))
         if plan.merged:
-            await in_thread(image_volumes.make_merged, container, paths, result)
+            await in_thread(image_volumes.make_merged, container, paths, result, self._users_of(container))
         taken = {one.target for one in result} | plan.merged
         for number, path in enumerate(container.image.volumes, len(result)):
             if path not in taken:

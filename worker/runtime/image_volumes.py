@@ -8,6 +8,7 @@ import os
 import re
 import stat
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
@@ -29,11 +30,12 @@ from flota.worker.runtime import mounts, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container
 from flota.worker.runtime.rootfs import ContainerPaths
+from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import is_being_filled
 from flota.worker.volumes.store import check_name
 
-_OF_TASK = re.compile(r"[\w-]+/volumes/\d+")
+_OF_TASK = re.compile(r"\w[\w.-]*/volumes/\d+")
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY
 
 
@@ -83,15 +85,12 @@ def choose(container: Container, paths: ContainerPaths, places: Places) -> None:
     if not (container.again or plan.kept):
         plan.kept.update(_inherit(container, places))
     for number, path in enumerate(container.image.volumes, len(given)):
-        if path in plan.kept or is_transient(path) or mount_at(path, given) or is_disposable(path, given):
+        if path in plan.kept or is_transient(path) or mount_at(path, given):
             continue
-        content, above = rootfs_paths.resolve(paths.rootfs, path), nearest_mount(path, given)
-        if holds_files(content):
-            continue
-        is_bare = not (is_dir(content) and has_data(content))
-        if task.merges_image_volumes and is_bare and above is not None and is_written_storage(above):
+        content = rootfs_paths.resolve(paths.rootfs, path)
+        if task.merges_image_volumes and _is_in_storage(container, path) and not _has_entries(content):
             plan.merged.add(path)
-        elif is_kept(task):
+        elif is_kept(task) and not is_disposable(path, given) and not holds_files(content):
             plan.kept[path] = f"{container.id}/volumes/{number}"
 
 
@@ -118,19 +117,20 @@ def _inherit(container: Container, places: Places) -> dict[str, str]:
         elif change := _obstacle(container):
             if holds_files(data):
                 raise _refusal(path, change)
-        elif path in container.image.volumes and (holds_files(data) or _may_stay_apart(container, path)):
+        elif path in container.image.volumes and (holds_files(data) or not _is_in_storage(container, path)):
             kept[path] = directory
     return kept
 
 
 def _has_entries(data: Path) -> bool:
-    return exists(data) and has_data(data)
+    return is_dir(data) and has_data(data)
 
 
-def _may_stay_apart(container: Container, path: str) -> bool:
-    """Whether an empty directory is still of use. Below a writable mount, the VOLUME joins that mount instead."""
-    above = nearest_mount(path, container.task.spec.container.mounts)
-    return above is None or not is_written_storage(above)
+def _is_in_storage(container: Container, path: str) -> bool:
+    """Whether the path is below a writable mount that outlasts the task, or below a restore test's copy of one."""
+    given = list(container.task.spec.container.mounts)
+    above = nearest_mount(path, given)
+    return above is not None and (is_written_storage(above) or given.index(above) in container.volume_data)
 
 
 def _obstacle(container: Container) -> str:
@@ -144,17 +144,21 @@ def _refusal(path: str, change: str) -> BadContainer:
     return BadContainer(f"the image's VOLUME {path} has files, which {change}: {remedies(path)}")
 
 
-def make_merged(container: Container, paths: ContainerPaths, mounted: Sequence[HostMount]) -> None:
+def make_merged(
+    container: Container, paths: ContainerPaths, mounted: Sequence[HostMount], users: UserNamespace | None
+) -> None:
     """Create each merged VOLUME in its mount. `mounted` are the mounts of the spec. Raises OSError."""
     given = list(container.task.spec.container.mounts)
     for path in container.image_volumes.merged:
         if (above := nearest_mount(path, given)) is not None:
             top = Path(mounted[given.index(above)].source)
             inside = PurePosixPath(path).relative_to(target_of(above))
-            _make_inside(top, inside, rootfs_paths.resolve(paths.rootfs, path))
+            root = users.ids.first_user if users is not None else 0
+            with users.acting() if users is not None else nullcontext():
+                _make_inside(top, inside, rootfs_paths.resolve(paths.rootfs, path), root)
 
 
-def _make_inside(top: Path, path: PurePosixPath, like: Path) -> None:
+def _make_inside(top: Path, path: PurePosixPath, like: Path, root: int) -> None:
     """Create a directory with the owner and mode of `like`. No symbolic link in the mount can lead out of it."""
     for part in (*reversed(path.parents[:-1]), path):
         parent = mounts.open_inside(top, str(part.parent), _DIRECTORY)
@@ -166,7 +170,7 @@ def _make_inside(top: Path, path: PurePosixPath, like: Path) -> None:
     directory = mounts.open_inside(top, str(path), _DIRECTORY)
     try:
         # The empty mount point that an anonymous volume has left counts as new.
-        if is_dir(like) and not os.fstat(directory).st_uid and not os.listdir(directory):
+        if is_dir(like) and os.fstat(directory).st_uid == root and not os.listdir(directory):
             wanted = like.stat()
             os.fchmod(directory, stat.S_IMODE(wanted.st_mode))
             os.fchown(directory, wanted.st_uid, wanted.st_gid)

@@ -4,6 +4,7 @@ The service's *holder* is the task that started last. Its status names the direc
 A directory belongs to the task that created it, and exists for as long as that task is stored.
 """
 
+import copy
 from collections.abc import Iterator
 
 from flota.manager.eligibility.demand import Binding
@@ -11,7 +12,7 @@ from flota.manager.store import ReadTables
 from flota.model import features
 from flota.model.task_states import is_replica, is_terminal
 from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import has_passed_trial, is_started_and_wanted
+from flota.specs.rollout.lifecycle import has_passed_trial, is_desired_to_run, is_started_and_wanted, was_assigned
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
@@ -81,6 +82,16 @@ def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> Inherit
     if not is_own or (not left.held and holder.status.state == TaskState.TASK_STATE_FAILED):
         left.ClearField("node_id")
     return left
+
+
+def with_late_inheritance(service: Service, tables: ReadTables) -> Iterator[Task]:
+    """Yield changed copies of the tasks without a node that were created before the holder had reported directories."""
+    for task in _replicas(service, tables) if is_covered(service, tables) else ():
+        is_open = is_desired_to_run(task) and not was_assigned(task) and not task.inherited_volumes.directories
+        if is_open and (left := inheritance(service, task.spec, tables)).directories:
+            changed = copy.deepcopy(task)
+            changed.inherited_volumes.MergeFrom(left)
+            yield changed
 
 
 def bindings(task: Task, tables: ReadTables) -> list[Binding]:

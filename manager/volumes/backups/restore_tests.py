@@ -198,6 +198,8 @@ class RestoreTests:
             text for text, mount in mounts if text and mount and expand(mount.source, task, None) in names
         )
         request = RunTestRequest(task=task, commands=[command] if command else dict.fromkeys(planned_commands))
+        tasks = self._store.tasks.by("service", task.service_id)
+        request.task.merges_image_volumes = any(one.merges_image_volumes for one in tasks)
         container = request.task.spec.container
         container.registry_auth = await self._credentials(container.image) or container.registry_auth
         request.secrets.extend(filter(None, (self._store.secrets.get(one.secret_id) for one in container.secrets)))

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from flota.manager.findings import data
+from flota.manager.findings import data, nodes
 from flota.v1.types_pb2 import Mount, NodeAvailability, UpdateConfig
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import image_volumes
@@ -324,3 +324,26 @@ async def test_a_directory_that_is_gone_is_not_replaced_by_an_empty_one(world):
     assert not world.programs(world.db)
     await world.edit(own_lost_after, 300)
     assert world.programs(world.db)
+
+
+@story
+async def test_a_task_that_was_created_before_its_predecessor_started_takes_the_files_over(world):
+    for machine in world.machines:
+        machine.pull = (20, 20)
+    world.db = await world.deploy(world.spec("late"))
+    await world.edit(lambda spec: (force(spec), spec.task.placement.constraints.append("node.labels.disk==ssd")))
+    await world.write()
+    rows = world.rows
+    await world.change_node(world.home.id, lambda node: node.spec.annotations.labels.update(disk="ssd"))
+    await asyncio.sleep(60)
+    assert len(world.runs(world.db)) == 2
+    assert world.rows == rows
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+@story
+async def test_the_removal_of_a_node_names_the_files_that_stay_on_it(world, is_written):
+    if is_written:
+        await world.write()
+    findings = await nodes.of_removal(world.store, world.store.nodes.get(world.home.id), [])
+    assert ["VOLUME /data stay on" in finding for finding in findings] == [True] * is_written

@@ -99,7 +99,7 @@ def test_a_replacement_records_why_it_exists():
         # runs on trial with start-first.
         task=old                 | replaces_running standby; clears not_before
         n1=drained n2            | moves replaces_running standby; clears not_before
-        task=old web=start-first | desired_state=RUNNING on_trial replaces_running; clears not_before
+        task=old web=start-first | desired_state=RUNNING on_trial replaces_running starts_beside; clears not_before
 
         # If the old task was never assigned to its node, the new one has no former node and needs no standby.
         task=old,pending,on-n2 n2 | clears former_node_id not_before

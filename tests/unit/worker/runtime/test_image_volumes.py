@@ -24,10 +24,12 @@ def paths(tmp_path):
     return made
 
 
-def chosen(paths, path, *mounts, **fields):
+def chosen(paths, path, *mounts, volume_data=None, **fields):
     task = Task(id="t1", service_id="s1", **{"slot": 1, "merges_image_volumes": True, **fields})
     task.spec.container.mounts.extend(map(parse_mount, mounts))
-    container = Container(task, ImageConfig(volumes=(path,)), (), Sandbox(None, "", ()), "host")
+    container = Container(
+        task, ImageConfig(volumes=(path,)), (), Sandbox(None, "", ()), "host", volume_data=volume_data or {}
+    )
     image_volumes.choose(container, paths, image_volumes.Places(paths.state.parent, paths.skeleton / "volumes"))
     return container
 
@@ -61,12 +63,16 @@ def test_a_merged_volume_gets_the_mode_of_the_image_until_it_has_files(paths, tm
     container = chosen(paths, "/db/data", "source=db,target=/db")
     (top := tmp_path / "top").mkdir()
     mounted = [mount_config.directory(container.task.spec.container.mounts[0], str(top))]
-    image_volumes.make_merged(container, paths, mounted)
+    image_volumes.make_merged(container, paths, mounted, None)
     assert stat.S_IMODE((top / "data").stat().st_mode) == 0o750
     (top / "data").chmod(0o700)
     (top / "data/rows").touch()
-    image_volumes.make_merged(container, paths, mounted)
+    image_volumes.make_merged(container, paths, mounted, None)
     assert stat.S_IMODE((top / "data").stat().st_mode) == 0o700
+
+
+def test_a_restore_test_sees_a_merged_volume_in_the_restored_data(paths, tmp_path):
+    assert chosen(paths, "/db/data", "target=/db", volume_data={0: tmp_path}).image_volumes.merged == {"/db/data"}
 
 
 def test_mount_points_are_no_files(tmp_path):
