@@ -122,7 +122,7 @@ def _unused(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
 
 
 def _local_data(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
-    """Flag replicas that share a named volume. Without shared storage such as NFS, each node has its own copy."""
+    """Flag replicas that share a named volume. A deploy may refuse them, or give each node its own directory."""
     volumes = tree.get("volumes", {})
     for _, service, location in _services(tree):
         deploy = service.get("deploy", {})
@@ -135,7 +135,7 @@ def _local_data(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
             if deploy.get("mode", "replicated") != "replicated" or "{{" in entry.get("name", ""):
                 continue
             if deploy.get("replicas", 1) > 1:
-                yield here, f"volume {mount['source']} is a separate volume on each node: the tasks do not share it"
+                yield here, f"volume {mount['source']} is local: the replicas share it only if they run on one node"
 
 
 def _local_paths(tree: Map) -> Iterator[tuple[SourceLocation, str]]:

@@ -146,25 +146,27 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
     without = f"its tasks go on without the data on {hostname}"
     per_node = {mount.source for mount in forecast.per_node_volumes(spec, {}, tables) if not mount.volume_node_affinity}
     kept = set() if bind_homes.may_leave(spec) else {home.path for home in bind_homes.homes_of(task, tables)}
-    for path in sorted(kept):
-        text = f"{path} does not move: unless it is on a network file system, the task waits for {hostname}"
-        yield Finding(text, remedy="copy it to another node, and name that in a constraint", key="volumes")
+    waits = f"does not move: unless it is on a network file system, the task waits for {hostname}"
+    way_out = "copy it to another node, and name that in a constraint"
     for mount in written_mounts(lasting_volumes(mounts)):
         name = expand(mount.source, task, node)
         volume = lineages.reported(node, name)
         # A node reports a new volume only with its next heartbeat.
         options = mount.volume_driver.options if volume is None else volume.options
         if expand(options.get("device", ""), task, node) in kept:
-            continue
-        if may_be_local(options):
+            yield Finding(f"volume {name} {waits}", remedy=way_out, key="volumes")
+        elif may_be_local(options):
             yield _loss(
                 f"volume {name} does not move: unless {hidden('device', options['device'])} is shared, {without}",
                 remedy,
             )
         elif name in per_node and volume is not None and not volume.is_empty:
             yield _loss(f"volume {name} does not move, because it has no single writer: {without}", remedy)
-    for path in sorted({expand(mount.source, task, node) for mount in data_binds(mounts)} - kept):
-        yield _loss(f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy)
+    for path in (expand(mount.source, task, node) for mount in data_binds(mounts)):
+        if path in kept:
+            yield Finding(f"bind source {path} {waits}", remedy=way_out, key="volumes")
+        else:
+            yield _loss(f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy)
     for target in _anonymous_targets(task):
         yield _loss(f"the anonymous volume at {target} does not move: {without}", "keep data in a named volume")
 

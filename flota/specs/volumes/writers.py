@@ -122,11 +122,9 @@ def bound_device(mount: Mount) -> str:
 
 
 def data_device(options: Mapping[str, str]) -> str:
-    """Return the volume's `device` if it is the path of a disk or of a directory that can hold data, else ""."""
+    """Return the volume's `device` if it is the path of a disk or a directory, else ""."""
     device = options.get("device", "")
-    is_path = device.startswith("/") and may_be_local(options) and _is_lasting(device)
-    is_disk = options.get("type", "none") not in ("none", "bind", "tmpfs")
-    return device if is_path and (is_disk or _is_storage_path(device)) else ""
+    return device if device.startswith("/") and may_be_local(options) and _is_lasting(device) else ""
 
 
 def is_on_server(options: Mapping[str, str]) -> bool:

@@ -382,7 +382,8 @@ def test_every_page_is_accessible(lab: Lab, browser: Browser, lost_node: str) ->
     m1, worker = lab.nodes["m1"], "w2" if lost_node == "w1" else "w1"
     m1.exec(["mkdir", "/run/files"])
     m1.flota("node", "update", "--availability=pause", worker)
-    m1.flota("service", "create", "--name=files", f"--mount={mount}", "--update-monitor=0s", "busybox", "sleep", "1d")
+    flags = ("--name=files", f"--mount={mount}", "--lost-after=15s", "--update-monitor=0s")
+    m1.flota("service", "create", *flags, "busybox", "sleep", "1d")
     m1.flota("node", "update", "--availability=active", worker)
     page = enter(browser, invite(lab, "ada", "--role=admin"))
     results = [

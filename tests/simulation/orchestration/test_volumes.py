@@ -86,15 +86,17 @@ def test_each_slot_follows_its_templated_volume() -> None:
 def test_a_removed_volume_no_longer_constrains_placement() -> None:
     async def story() -> None:
         async with World(5).alive(3) as world:
-            holder, other = list(world.agents)[:2]
-            await report(world, holder, "data")
+            *holders, other = world.agents
+            for holder in holders:
+                await report(world, holder, "data")
             db = await world.create(database(2, "data"))
-            await world.until(lambda: nodes_of(world, db) == [holder] * 2)
-            await world.kill(holder)
+            await world.until(lambda: sorted(nodes_of(world, db)) == sorted(holders))
+            for holder in holders:
+                await world.kill(holder)
             await world.until(lambda: any(t.status.state == PENDING for t in world.tasks(db)))
-            await world.change_node(holder, lambda node: node.description.ClearField("volumes"))
-            await world.until(lambda: bool(nodes_of(world, db)) and holder not in nodes_of(world, db))
-            assert other in world.agents
+            for holder in holders:
+                await world.change_node(holder, lambda node: node.description.ClearField("volumes"))
+            await world.until(lambda: other in nodes_of(world, db))
 
     run(story())
 

@@ -61,7 +61,7 @@ def test_a_drain_warns_that_a_bind_backed_volume_does_not_move(swarm: Daemon, fl
     assert (done.status, done.out) == (0, "w1\n")
     warning, note = done.err.splitlines()
     assert note == "Note: service db: it is down while its only task is replaced"
-    assert "/srv/db does not move: unless it is on a network file system, the task waits for w1" in warning
+    assert "volume db does not move: unless it is on a network file system, the task waits for w1" in warning
 
 
 def test_node_update_changes_only_the_given_fields(swarm: Daemon, flota: Flota) -> None:
