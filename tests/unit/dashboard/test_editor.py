@@ -65,8 +65,10 @@ async def test_the_stored_source_tracks_comments_and_rollbacks_and_is_hidden_fro
     await site.until(lambda: len(site.daemon.cluster.store.stack_revisions) == 3)
     assert await editor(site) == commented
     await site.post("/services/shop_db/scale", replicas="2")
-    assert "differs from this file in shop_db." in await site.get("/stacks/shop/edit")
+    assert "differs from this file" not in await site.get("/stacks/shop/edit")
     assert "replicas: 2" in await editor(site, "?export")
+    await site.post("/services/shop_db/scale", replicas="0")
+    assert "differs from this file in shop_db." in await site.get("/stacks/shop/edit")
 
     async def ask(role: str, *stacks: str, with_source: bool) -> list[bool]:
         set_caller(Caller(Kind.CALLER_USER, user="ann", user_role=ROLES[role], stacks=frozenset(stacks)))

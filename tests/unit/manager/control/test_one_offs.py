@@ -218,7 +218,7 @@ async def test_concurrent_tasks_get_different_slots_up_to_a_limit(swarm):
 async def test_a_volume_has_one_writer_at_a_time(swarm):
     await swarm.create("ben", "web", volume("data"))
     writer = await swarm.cluster.add_task("web", 1, "m1")
-    assert not (await run(swarm)).spec.container.mounts
+    assert [mount.source for mount in (await run(swarm)).spec.container.mounts] == [""]
     with pytest.raises(FailedPrecondition, match="flota service stop web"):
         await run(swarm, volumes=True)
     await swarm.update("ben", "web", "stopped: true")

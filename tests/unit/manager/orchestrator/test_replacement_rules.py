@@ -20,7 +20,8 @@ def changed_in_place(case: Situation) -> str:
 
 def command_of(case: Situation) -> str:
     tasks.make_command(case.task, ["true"])
-    return f"{len(case.task.spec.container.mounts)} mounts, {len(case.task.spec.placement.constraints)} constraints"
+    mounts = len(case.task.spec.container.mounts) - len(case.task.left_out_volumes)
+    return f"{mounts} mounts, {len(case.task.spec.placement.constraints)} constraints"
 
 
 def test_the_log_driver_of_a_new_task():
