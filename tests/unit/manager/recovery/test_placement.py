@@ -7,6 +7,7 @@ import pytest
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.backups_pb2 import PlanRecoveryRequest
 from tests.unit.manager.recovery.swarm import in_virtual_time
+from tests.unit.manager.volumes.objects import changed
 
 GB = 1 << 30
 LARGE = {"replicated": {"replicas": 1}, "task": {"resources": {"reservations": {"memory_bytes": 10 * GB}}}}
@@ -62,7 +63,18 @@ async def test_the_volumes_of_slots_obey_the_limit_of_replicas_per_node(swarm):
 
 @in_virtual_time
 async def test_all_replicas_that_share_a_volume_start_with_its_data(swarm):
-    await swarm.create("web", "source=uploads", replicated={"replicas": 3})
+    await recover_replicas(swarm, ["uploads"])
+
+
+@in_virtual_time
+async def test_all_replicas_of_an_earlier_release_start_with_their_volumes_data(swarm):
+    await recover_replicas(swarm, [])
+
+
+async def recover_replicas(swarm, shared_volumes):
+    await swarm.create("web", "source=uploads")
+    web = swarm.store.services.by_name("web")
+    await swarm.put(changed(web, spec__replicated__replicas=3, shared_volumes=shared_volumes))
     await lose(swarm, "uploads")
     await swarm.replace(w1="n2")
     async with swarm.leading():
