@@ -85,8 +85,12 @@ def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> Inherit
 
 
 def with_late_inheritance(service: Service, tables: ReadTables) -> Iterator[Task]:
-    """Yield changed copies of the tasks without a node that were created before the holder had reported directories."""
+    """Yield changed copies of the tasks without a node that predate the holder's report, or the own `lost_after`."""
     for task in _replicas(service, tables) if is_covered(service, tables) else ():
+        if may_start_empty(service) and _awaits_permission(task):
+            changed = copy.deepcopy(task)
+            changed.inherited_volumes.may_start_empty = True
+            yield changed
         is_open = is_desired_to_run(task) and not was_assigned(task) and not task.inherited_volumes.directories
         if is_open and (left := inheritance(service, task.spec, tables)).directories:
             changed = copy.deepcopy(task)
@@ -94,10 +98,16 @@ def with_late_inheritance(service: Service, tables: ReadTables) -> Iterator[Task
             yield changed
 
 
+def _awaits_permission(task: Task) -> bool:
+    """Whether the task has no node yet, and any node without its files would reject it."""
+    left = task.inherited_volumes
+    return bool(left.held) and not left.may_start_empty and not was_assigned(task)
+
+
 def bindings(task: Task, tables: ReadTables) -> list[Binding]:
     """Tie the task to the node of the VOLUMEs that hold files."""
     service = tables.services.get(task.service_id)
-    if service is None or not is_replica(task) or may_start_empty(service):
+    if service is None or not is_replica(task) or (may_start_empty(service) and not _awaits_permission(task)):
         return []
     if (holder := holder_of(service, tables)) is None:
         return []

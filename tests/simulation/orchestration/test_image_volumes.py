@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from flota.manager.findings import data, nodes
+from flota.manager.homes.placement.image_volumes import bindings
 from flota.v1.types_pb2 import Mount, NodeAvailability, UpdateConfig
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime import image_volumes
@@ -210,6 +211,19 @@ async def test_a_changed_constraint_leaves_the_files_in_use(world):
     spec = world.store.services.get(world.db).spec
     [finding] = data.left_behind(world.store, spec, task, world.store.nodes.get(home.id))
     assert "does not start on another node" in finding
+
+
+@story
+async def test_a_task_that_already_waits_may_start_empty_with_its_own_lost_after(world):
+    await world.write()
+    home = world.home
+    await world.edit(lambda spec: spec.task.placement.constraints.append(f"node.id!={home.id}"), 60)
+    [waiting] = [task for task in world.store.tasks.by("service", world.db) if not task.node_id]
+    await world.edit(own_lost_after, 60)
+    # The scheduler may see the service's change before the task's.
+    assert bindings(waiting, world.store)
+    elsewhere = [task for task in world.store.tasks.by("service", world.db) if task.node_id != home.id]
+    assert [task.inherited_volumes.may_start_empty for task in elsewhere] == [True]
 
 
 @story
