@@ -19,7 +19,7 @@ from tests.unit.worker.tasks.support import CHECKED, ID, VOLUME, task_with
 from tests.unit.worker.workers import Worker, named, settle, update
 
 WRITER, READER = {"mounts": [VOLUME]}, {"mounts": [VOLUME | {"read_only": True}]}
-BINDER = {"mounts": [VOLUME | {"type": "TYPE_BIND"}]}
+BINDER = {"mounts": [VOLUME | {"type": "TYPE_BIND", "source": "/data"}]}
 ANONYMOUS = VOLUME | {"source": "", "target": "/cache"}
 STOPPING, JOB = {"desired_state": SHUTDOWN}, {"job_iteration": {"index": 1}}
 
