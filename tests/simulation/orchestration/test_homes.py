@@ -366,8 +366,9 @@ async def test_a_network_share_has_one_writer_when_its_service_is_recreated(worl
 
 
 @story(3)
-async def test_the_writer_of_a_shared_bind_mount_fails_over_from_an_unreachable_node(world: FaultySwarm) -> None:
+async def test_a_bind_mounts_writer_with_its_own_lost_after_fails_over(world: FaultySwarm) -> None:
     spec = world.spec("db", 1)
+    spec.lost_after.duration.seconds = 15
     spec.task.container.mounts.add(source="/mnt/share", target="/data")
     db = await world.create(spec)
     await asyncio.sleep(15)

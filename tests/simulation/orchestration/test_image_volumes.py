@@ -4,6 +4,7 @@ See docs/reference/image-volumes.md.
 """
 
 import asyncio
+import copy
 import shutil
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -219,9 +220,12 @@ async def test_a_task_that_already_waits_may_start_empty_with_its_own_lost_after
     home = world.home
     await world.edit(lambda spec: spec.task.placement.constraints.append(f"node.id!={home.id}"), 60)
     [waiting] = [task for task in world.store.tasks.by("service", world.db) if not task.node_id]
-    await world.edit(own_lost_after, 60)
     # The scheduler may see the service's change before the task's.
-    assert bindings(waiting, world.store)
+    tx, changed = world.store.trial(), copy.deepcopy(world.store.services.get(world.db))
+    own_lost_after(changed.spec)
+    tx.update(changed)
+    assert bindings(waiting, tx)
+    await world.edit(own_lost_after, 60)
     elsewhere = [task for task in world.store.tasks.by("service", world.db) if task.node_id != home.id]
     assert [task.inherited_volumes.may_start_empty for task in elsewhere] == [True]
 

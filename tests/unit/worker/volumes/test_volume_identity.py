@@ -83,7 +83,7 @@ async def test_storage_without_attributes_is_identified_by_its_file_system_type(
 
     with monkeypatch.context() as share:
         share.setattr(os, "setxattr", unsupported)
-        share.setattr(storage_markers, "_file_system", lambda path: "nfs")
+        share.setattr(storage_markers, "file_system_of", lambda path: "nfs")
         await volumes.use("task", MOUNT, tmp_path)
         await volumes.use("next", MOUNT, tmp_path)
     with pytest.raises(BadContainer, match="is not mounted: it was on a file system of type nfs"):
