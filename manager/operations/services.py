@@ -72,6 +72,7 @@ from flota.specs.services.service_tasks import (
     is_scheduled,
 )
 from flota.specs.volumes.writers import data_binds
+from flota.stacks.last_deploys import DockerDeploy
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate, ReleaseConfig
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
@@ -204,7 +205,8 @@ def update_service(
     if as_given := _storable(as_given):
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
-    if as_given or origin is Origin.FILES:
+    # Only a deploy by Docker's client renews its record; other updates repeat the stored one.
+    if origin is Origin.FILES or (as_given and DockerDeploy.of(changed) != DockerDeploy.of(stored)):
         changed.declared_with[:] = lost_writers.waiting_for(stored, tx)
     runs_again = (
         is_job(changed)
