@@ -2,12 +2,13 @@
 
 from flota.manager.homes.placement import image_volumes
 from flota.manager.store import Transaction
+from flota.model.features import KEPT_DATA
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.image_volumes import NAMED, may_receive, mount_at, remedies
-from flota.specs.volumes.writers import starts_first
+from flota.specs.volumes.image_volumes import NAMED, may_receive, mount_at, nearest_mount, remedies, target_of
+from flota.specs.volumes.writers import is_written_storage, starts_first
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -19,13 +20,26 @@ class FilesAtRisk(FailedPrecondition):
 
 def check_files_kept(tx: Transaction, stored: Service, spec: ServiceSpec) -> None:
     """Raises FilesAtRisk. The node checks again, for a tag that has moved and for a first write that is under way."""
-    holder = image_volumes.holder_of(stored, tx)
+    if not has_one_replica(stored.spec) or is_job(stored) or (holder := image_volumes.last_started(stored, tx)) is None:
+        return
     for path in image_volumes.paths_at_risk(holder, spec.task):
-        if holder is not None and (change := _harmful_change(tx, stored.spec, spec, holder, path)):
-            raise FilesAtRisk(
-                f"service {spec.annotations.name} has files in its image's VOLUME {path}, which {change}: "
-                + remedies(path)
-            )
+        if image_volumes.is_covered(stored, tx):
+            if change := _harmful_change(tx, stored.spec, spec, holder, path):
+                raise _refusal(spec, path, change)
+        elif _gains_storage(stored.spec, spec, path):
+            retry = "retry ten minutes after the last manager has been upgraded"
+            raise _refusal(spec, path, f"no mount receives before feature level {KEPT_DATA.level}; {retry}")
+
+
+def _refusal(spec: ServiceSpec, path: str, change: str) -> FilesAtRisk:
+    name = spec.annotations.name
+    return FilesAtRisk(f"service {name} has files in its image's VOLUME {path}, which {change}: {remedies(path)}")
+
+
+def _gains_storage(old: ServiceSpec, new: ServiceSpec, path: str) -> bool:
+    """Whether the change adds a writable mount that outlasts the task, at the path or above it."""
+    before, after = (nearest_mount(path, spec.task.container.mounts) for spec in (old, new))
+    return after is not None and is_written_storage(after) and (before is None or target_of(before) != target_of(after))
 
 
 def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder: Task, path: str) -> str:

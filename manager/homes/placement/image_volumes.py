@@ -36,8 +36,11 @@ def _replicas(service: Service, tables: ReadTables) -> Iterator[Task]:
 
 def holder_of(service: Service, tables: ReadTables) -> Task | None:
     """Return the task whose directories the next one takes over."""
-    if not is_covered(service, tables):
-        return None
+    return last_started(service, tables) if is_covered(service, tables) else None
+
+
+def last_started(service: Service, tables: ReadTables) -> Task | None:
+    """Return the replica that started last. Nodes report its files at any feature level."""
     started = (
         task
         for task in _replicas(service, tables)

@@ -1,5 +1,7 @@
 """The updates that are refused while a single replica has files in its image's VOLUME."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from flota.manager.operations import services
@@ -29,6 +31,10 @@ async def start(swarm, *, holds_files=True):
 
 async def update(swarm, wanted):
     await swarm.do("", services.update_service, "db", spec("db", wanted))
+
+
+def refused(words):
+    return pytest.raises(FilesAtRisk, match=words) if words else nullcontext()
 
 
 HARMFUL = [
@@ -102,3 +108,23 @@ async def test_a_followed_image_that_is_refused_is_a_warning_with_the_remedies(s
     assert "does not get the new image" in warning.text
     assert (warning.code, warning.fix) == (advice.code, advice.fix)
     assert warning.severity != advice.severity
+
+
+@pytest.mark.parametrize(
+    ("wanted", "holds_files", "is_refused"),
+    [
+        (text(mount=NAMED), True, True),
+        (text(mount=NAMED), False, False),
+        (text(mount=UNNAMED), True, False),
+        (text(NEW_IMAGE), True, False),
+        (text(rest="replicated { replicas: 0 }"), True, False),
+    ],
+)
+async def test_a_mount_is_refused_until_it_can_receive_the_files(swarm, wanted, holds_files, is_refused):
+    cluster = copy(swarm.store.cluster)
+    cluster.feature_level = 12
+    await swarm.cluster.put(cluster)
+    await swarm.create("", "db", text())
+    await start(swarm, holds_files=holds_files)
+    with refused("level 13; retry ten minutes after" if is_refused else ""):
+        await update(swarm, wanted)
