@@ -78,6 +78,9 @@ def refusal(before: Service | None, after: Service, tables: ReadTables) -> str:
             # Without a single writer's data, the limit says that each node has its own directory.
             if not places or not tables.volume_homes.by("name", name):
                 continue
+            # A cluster that has had the limit as a single member grows.
+            if before is not None and _is_apart(before) and is_written_alone(name, before):
+                continue
         elif (places and mount.volume_node_affinity) or _has_one_node(after, tables) or _follows(name, after, tables):
             continue
         holder = next(filter(None, map(tables.nodes.get, places)), None)
