@@ -7,7 +7,15 @@ from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.image_volumes import NAMED, may_receive, mount_at, nearest_mount, remedies, target_of
+from flota.specs.volumes.image_volumes import (
+    NAMED,
+    is_disposable,
+    may_receive,
+    mount_at,
+    nearest_mount,
+    remedies,
+    target_of,
+)
 from flota.specs.volumes.writers import is_written_storage, starts_first
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
@@ -29,6 +37,22 @@ def check_files_kept(tx: Transaction, stored: Service, spec: ServiceSpec) -> Non
         elif _gains_storage(stored.spec, spec, path):
             retry = "retry ten minutes after the last manager has been upgraded"
             raise _refusal(spec, path, f"no mount receives before feature level {KEPT_DATA.level}; {retry}")
+    if is_another(stored.spec.task, spec.task):
+        _check_still_mounted(holder, spec)
+
+
+def _check_still_mounted(holder: Task, spec: ServiceSpec) -> None:
+    """Raise FilesAtRisk if the spec lacks the mount of a named volume that has received the files of a VOLUME."""
+    mounts = spec.task.container.mounts
+    for path, directory in sorted(holder.status.container.kept_volumes.items()):
+        mount = mount_at(path, holder.spec.container.mounts) if directory.startswith(NAMED) else None
+        if mount is not None and mount_at(path, mounts) is None and not is_disposable(path, mounts):
+            raise FilesAtRisk(
+                f"service {spec.annotations.name} would start without the files of its image's VOLUME {path}, which "
+                f"are in volume {mount.source}: to keep them, leave it mounted (volumes: [NAME:{path}], and at the top "
+                f"of the file volumes: {{NAME: {{name: {mount.source}}}}}); "
+                f"if they are disposable, mount an unnamed volume or a tmpfs (volumes: [{path}])"
+            )
 
 
 def _refusal(spec: ServiceSpec, path: str, change: str) -> FilesAtRisk:

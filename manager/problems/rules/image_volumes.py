@@ -3,6 +3,7 @@
 from flota.manager.homes.placement import image_volumes
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_service
 from flota.model.command_lines import shell_words
+from flota.specs.ownership import STACK
 from flota.specs.rollout.lifecycle import is_unschedulable, runs_or_will_run
 from flota.specs.syntax.pairs import join_fields
 from flota.specs.volumes.image_volumes import is_disposable, mount_at
@@ -41,9 +42,12 @@ def unmounted_image_volumes(view: View, service: Service) -> Findings:
             if is_behind:
                 text = f"service {name} does not get the new image of its tag, as its VOLUME {path} holds files"
             keep = join_fields(["source=VOLUME", f"target={path}"])
+            # The next deploy would remove a mount that the file lacks.
+            is_of_stack = STACK in service.spec.annotations.labels
+            command = f"flota service update --mount-add {shell_words(keep, name)}"
             fix = (
                 f"for a cache, add an unnamed volume: `volumes: [{path}]`; for data, a named one receives the files: "
-                f"flota service update --mount-add {shell_words(keep, name)}"
+                + (f"`volumes: [NAME:{path}]` in the stack's file" if is_of_stack else command)
             )
             yield UNMOUNTED.problem(service, text, fix, part=path, severity=WARNING if is_behind else ADVICE)
 

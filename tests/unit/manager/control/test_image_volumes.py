@@ -22,9 +22,10 @@ def text(image=f"db:1@{ONE}", mount="", rest="", force=0):
     return f"task {{ force_update: {force} container {{ image: '{image}' {mounts} }} }} {rest}"
 
 
-async def start(swarm, *, holds_files=True):
+async def start(swarm, *, holds_files=True, directory=""):
     task = copy(swarm.store.tasks.get((await swarm.cluster.add_task("db", 1, "m1")).id))
-    task.status.container.kept_volumes["/db/data"] = f"{task.id}/volumes/0"
+    task.status.container.kept_volumes["/db/data"] = directory or f"{task.id}/volumes/0"
+    task.spec.CopyFrom(swarm.cluster.service("db").spec.task)
     task.status.container.held_volumes.extend(["/db/data"] * holds_files)
     await swarm.cluster.put(task)
 
@@ -128,3 +129,37 @@ async def test_a_mount_is_refused_until_it_can_receive_the_files(swarm, wanted, 
     await start(swarm, holds_files=holds_files)
     with refused("level 13; retry ten minutes after" if is_refused else ""):
         await update(swarm, wanted)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "words"),
+    [
+        (text(), "VOLUME /db/data, which are in volume rows: .*name: rows.* unnamed volume or a tmpfs"),
+        (text(mount=UNNAMED), ""),
+        (text(mount="type: TYPE_TMPFS target: '/db/data'"), ""),
+        (text(NEW_IMAGE, NAMED), ""),
+        (text(mount=NAMED, rest="replicated { replicas: 0 }"), ""),
+    ],
+)
+async def test_a_volume_that_has_received_the_files_stays_mounted(swarm, wanted, words):
+    await swarm.create("", "db", text(mount=NAMED))
+    await start(swarm, directory="volume:rows")
+    with refused(words):
+        await update(swarm, wanted)
+
+
+async def test_a_rollback_may_remove_the_mount_that_has_received_the_files(swarm):
+    await swarm.create("", "db", text())
+    await update(swarm, text(mount=NAMED))
+    await start(swarm, directory="volume:rows")
+    await swarm.do("", services.roll_back_service, "db")
+    await update(swarm, text(rest="replicated { replicas: 0 }"))
+    assert not swarm.cluster.service("db").spec.task.container.mounts
+
+
+@pytest.mark.parametrize("stack", ["", "shop"])
+async def test_the_advice_for_a_service_of_a_stack_is_a_line_of_its_file(swarm, stack):
+    await swarm.create("", "db", text(), stack)
+    await start(swarm)
+    [advice] = await found(swarm.store, 1e10, "image-volume-unmounted")
+    assert ("volumes: [NAME:/db/data]" in advice.fix, "--mount-add" in advice.fix) == (bool(stack), not stack)
