@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from flota.manager.homes.placement.image_volumes import holder_of, paths_at_risk
 from flota.manager.store import ReadTables
 from flota.model.networks.port_ranges import first_ports
 from flota.model.task_states import is_replica
@@ -12,7 +13,6 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.volumes.writers import starts_first, written_storage
 from flota.v1.objects_pb2 import Service
-from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig, TaskState
 
 
@@ -31,17 +31,17 @@ def of_update(tables: ReadTables, before: Service, after: Service) -> Iterator[F
         return
     replicas = replicas_of(after)
     if replicas == 1:
-        yield _only_task(new)
+        yield _only_task(tables, after)
     elif replicas and not 0 < config.parallelism < replicas:
         section = "rollback_config" if config is new.rollback else "update_config"
         text = f"all {replicas} tasks stop before their replacements start"
         yield Finding(text, remedy=f"set `{section}: {{parallelism: 1}}`", key=f"deploy.{section}")
 
 
-def of_move(service: Service) -> Iterator[Finding]:
+def of_move(tables: ReadTables, service: Service) -> Iterator[Finding]:
     """Yield a finding if the service is down while its task moves to another node."""
     if _has_clients(service) and replicas_of(service) == 1 and not starts_first(service.spec, service.spec.update):
-        yield _only_task(service.spec)
+        yield _only_task(tables, service)
 
 
 def _has_clients(service: Service) -> bool:
@@ -52,9 +52,11 @@ def _has_clients(service: Service) -> bool:
     return bool(spec.routes or spec.endpoint.ports or written_storage(spec))
 
 
-def _only_task(spec: ServiceSpec) -> Finding:
+def _only_task(tables: ReadTables, service: Service) -> Finding:
+    spec = service.spec
+    has_data = written_storage(spec) or paths_at_risk(holder_of(service, tables), spec.task)
     has_host_port = any(port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in first_ports(spec.endpoint))
-    remedy = "" if has_host_port or written_storage(spec) else "to avoid that, set the update order start-first"
+    remedy = "" if has_host_port or has_data else "to avoid that, set the update order start-first"
     return Finding(
         "it is down while its only task is replaced", Severity.NOTE, remedy=remedy, key="deploy.update_config"
     )

@@ -78,7 +78,7 @@ async def of_drain(store: Store, node: Node, plan: MaintenancePlan, check: Check
             text = f"no other node can take task {planned.name}: {planned.reason}"
             findings.append(Finding(text, remedy=f"{remedy} until one can"))
         else:
-            findings += _about(service, interruptions.of_move(service))
+            findings += _about(service, interruptions.of_move(store, service))
         if _has_other_node(store, service, task):
             findings += _about(service, data.left_behind(store, service.spec, task, node))
         await asyncio.sleep(0)
@@ -138,7 +138,7 @@ def _of_eviction(store: Store, service: Service, task: Task, node: Node) -> Iter
         return
     if _has_other_node(store, service, task):
         yield from _about(service, data.left_behind(store, service.spec, task, node))
-        yield from _about(service, interruptions.of_move(service))
+        yield from _about(service, interruptions.of_move(store, service))
     else:
         text = f"no other node can take task {short_name(task)}: only {node_name(node)} matches its placement"
         yield Finding(text, remedy="change the constraints of its service, or label another node")

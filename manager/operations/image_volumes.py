@@ -1,6 +1,7 @@
 """Refuses an update whose task could not take over the files in a VOLUME of a single replica's image."""
 
 from flota.manager.homes.placement import image_volumes
+from flota.manager.operations.gate_status import is_new_version
 from flota.manager.store import Transaction
 from flota.model.features import KEPT_DATA
 from flota.rpc.errors import FailedPrecondition
@@ -77,6 +78,8 @@ def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder:
         return "a job does not take over"
     if all(_is_other_image(task.container.image, new.task.container.image) for task in (old.task, holder.spec)):
         return "a new image does not take over"
+    if new.canary.steps and is_new_version(old, new):
+        return "a canary would lack; update it without a canary"
     return "a start-first update cannot take over" if starts_first(new, new.update) else ""
 
 

@@ -4,6 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from flota.manager.findings import interruptions
 from flota.manager.operations import services
 from flota.manager.operations.image_volumes import FilesAtRisk
 from flota.v1.releases_pb2 import SOURCE_FAULT_FILES_AT_RISK
@@ -15,6 +16,10 @@ NEW_IMAGE = f"db:2@{TWO}"
 NAMED = "type: TYPE_VOLUME source: 'rows' target: '/db/data'"
 UNNAMED = "type: TYPE_VOLUME target: '/db/data/'"
 START_FIRST, TWO_REPLICAS = "update { order: ORDER_START_FIRST }", "replicated { replicas: 2 }"
+
+ROUTE = "routes { host: 'db.example.com' port: 80 }"
+CANARY = f"{ROUTE} canary {{ steps {{ percent: 50 duration {{ seconds: 60 }} }} }}"
+NEW_SETTING = "task { container { env: 'A=1' } }"
 
 
 def text(image=f"db:1@{ONE}", mount="", rest="", force=0):
@@ -44,6 +49,7 @@ HARMFUL = [
     (text(NEW_IMAGE, rest="lost_after { duration { seconds: 15 } }"), "a new image"),
     (text(NEW_IMAGE, "type: TYPE_VOLUME source: 'rows' target: '/db'"), "a new image"),
     (text(force=1, rest=START_FIRST), "start-first"),
+    (text(rest=f"{CANARY} {NEW_SETTING}"), "a canary"),
     (text(rest=TWO_REPLICAS), "a second replica"),
     (text(mount=NAMED, rest=TWO_REPLICAS), "a second replica"),
     (text(mount="type: TYPE_BIND source: '/srv/db' target: '/db/data'"), "/srv/db would hide"),
@@ -75,6 +81,8 @@ async def test_a_change_that_loses_files_is_refused_with_both_remedies(swarm, wa
         text(f"db:latest@{ONE}"),
         text("db:1", force=1),
         text(rest=START_FIRST),
+        text(force=1, rest=CANARY),
+        text(mount=UNNAMED, rest=f"{CANARY} {NEW_SETTING}"),
         text(rest="replicated { replicas: 0 }"),
         text(NEW_IMAGE, NAMED, START_FIRST),
         text(NEW_IMAGE, UNNAMED, f"{START_FIRST} {TWO_REPLICAS}"),
@@ -163,3 +171,11 @@ async def test_the_advice_for_a_service_of_a_stack_is_a_line_of_its_file(swarm, 
     await start(swarm)
     [advice] = await found(swarm.store, 1e10, "image-volume-unmounted")
     assert ("volumes: [NAME:/db/data]" in advice.fix, "--mount-add" in advice.fix) == (bool(stack), not stack)
+
+
+@pytest.mark.parametrize("holds_files", [True, False])
+async def test_start_first_is_not_advised_where_it_is_refused(swarm, holds_files):
+    service = await swarm.create("", "db", text(rest=ROUTE))
+    await start(swarm, holds_files=holds_files)
+    [finding] = interruptions.of_move(swarm.store, service)
+    assert ("start-first" in finding.remedy) != holds_files
