@@ -78,6 +78,8 @@ def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder:
         return "a job does not take over"
     if all(_is_other_image(task.container.image, new.task.container.image) for task in (old.task, holder.spec)):
         return "a new image does not take over"
+    if _gains_storage(old, new, path):
+        return f"a mount above it does not receive; its target must be exactly {path}"
     if new.canary.steps and is_new_version(old, new):
         return "a canary would lack; update it without a canary"
     return "a start-first update cannot take over" if starts_first(new, new.update) else ""

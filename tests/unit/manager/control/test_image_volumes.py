@@ -14,6 +14,7 @@ from tests.unit.manager.problems.support import found
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
 NEW_IMAGE = f"db:2@{TWO}"
 NAMED = "type: TYPE_VOLUME source: 'rows' target: '/db/data'"
+ABOVE = "type: TYPE_VOLUME source: 'all' target: '/db'"
 UNNAMED = "type: TYPE_VOLUME target: '/db/data/'"
 START_FIRST, TWO_REPLICAS = "update { order: ORDER_START_FIRST }", "replicated { replicas: 2 }"
 
@@ -53,6 +54,7 @@ HARMFUL = [
     (text(rest=TWO_REPLICAS), "a second replica"),
     (text(mount=NAMED, rest=TWO_REPLICAS), "a second replica"),
     (text(mount="type: TYPE_BIND source: '/srv/db' target: '/db/data'"), "/srv/db would hide"),
+    (text(mount=ABOVE), "exactly /db/data"),
     (text(mount=NAMED.replace("rows", "used")), "used would hide"),
     (text(mount=f"{NAMED} read_only: true"), "rows would hide"),
 ]
@@ -82,6 +84,8 @@ async def test_a_change_that_loses_files_is_refused_with_both_remedies(swarm, wa
         text("db:1", force=1),
         text(rest=START_FIRST),
         text(force=1, rest=CANARY),
+        text(mount=f"{ABOVE} }} mounts {{ {NAMED}"),
+        text(mount=ABOVE.replace("/db", "/d")),
         text(mount=UNNAMED, rest=f"{CANARY} {NEW_SETTING}"),
         text(rest="replicated { replicas: 0 }"),
         text(NEW_IMAGE, NAMED, START_FIRST),
@@ -179,3 +183,9 @@ async def test_start_first_is_not_advised_where_it_is_refused(swarm, holds_files
     await start(swarm, holds_files=holds_files)
     [finding] = interruptions.of_move(swarm.store, service)
     assert ("start-first" in finding.remedy) != holds_files
+
+
+async def test_a_service_that_has_had_a_mount_above_its_files_is_updated(swarm):
+    await swarm.create("", "db", text(mount=ABOVE))
+    await start(swarm)
+    await update(swarm, text(mount=ABOVE, force=1))
