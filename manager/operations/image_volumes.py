@@ -2,7 +2,8 @@
 
 from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.gate_status import is_new_version
-from flota.manager.store import Transaction
+from flota.manager.store import ReadTables, Transaction
+from flota.model.command_lines import shell_words
 from flota.model.features import KEPT_DATA
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.replicas import has_one_replica
@@ -102,3 +103,13 @@ def _receives(tx: Transaction, mount: Mount, holder: Task, path: str) -> bool:
         return False
     reports = (volume for node in tx.nodes.by("volume", name) for volume in node.description.volumes)
     return all(volume.is_empty or volume.options for volume in reports if volume.name == name)
+
+
+def check_may_prune(tables: ReadTables, service: Service) -> None:
+    """Raise FilesAtRisk if the service's removal would delete files in a VOLUME."""
+    holder = image_volumes.holder_of(service, tables)
+    for path in image_volumes.paths_at_risk(holder, service.spec.task):
+        if holder is not None and not holder.status.container.kept_volumes.get(path, "").startswith(NAMED):
+            command = f"flota service rm {shell_words(service.spec.annotations.name)}"
+            change = f"--prune would delete; remove it with `{command}`, or first deploy it with a mount"
+            raise _refusal(service.spec, path, change)

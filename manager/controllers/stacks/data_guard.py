@@ -1,8 +1,9 @@
-"""Refuses a deploy that would orphan the data of a relative bind mount (stacks/orphaned_data.py), or add a writer."""
+"""Refuses a deploy that would orphan a bind mount's data (stacks/orphaned_data.py), prune files, or add a writer."""
 
 import asyncio
 
 from flota.manager.homes.placement import lost_writers
+from flota.manager.operations.image_volumes import check_may_prune
 from flota.manager.store import Store
 from flota.rpc.errors import FailedPrecondition
 from flota.stacks.model import StackState
@@ -19,6 +20,9 @@ async def check_data_kept(store: Store, plan: DeployPlan, state: StackState, *, 
 
     A rollback is never refused, because it must always be possible.
     """
+    for step in () if is_rollback else plan.steps:
+        if (step.kind, step.action) == ("service", "remove"):
+            check_may_prune(store, state.services[step.name])
     tasks = {name: store.tasks.by("service", service.id) for name, service in state.services.items()}
     nodes = list(store.nodes)
     # The history of tasks is short, so rejected tasks alone do not prove that a service never ran.

@@ -4,11 +4,14 @@ from contextlib import nullcontext
 
 import pytest
 
+from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
 from flota.manager.operations import services
 from flota.manager.operations.image_volumes import FilesAtRisk
+from flota.stacks.translation.names import IMAGE
 from flota.v1.releases_pb2 import SOURCE_FAULT_FILES_AT_RISK
-from tests.unit.manager.control.users import copy, spec
+from flota.v1.stack_pb2 import DeployInput
+from tests.unit.manager.control.users import act_as, copy, spec
 from tests.unit.manager.problems.support import found
 
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
@@ -189,3 +192,21 @@ async def test_a_service_that_has_had_a_mount_above_its_files_is_updated(swarm):
     await swarm.create("", "db", text(mount=ABOVE))
     await start(swarm)
     await update(swarm, text(mount=ABOVE, force=1))
+
+
+@pytest.mark.parametrize(
+    ("prune", "state", "words"),
+    [
+        (True, {}, "VOLUME /db/data, which --prune would delete.*flota service rm db.* named volume.* unnamed volume"),
+        (True, {"holds_files": False}, ""),
+        (True, {"directory": "volume:rows"}, ""),
+        (False, {}, ""),
+    ],
+)
+async def test_a_deploy_does_not_prune_the_files(swarm, prune, state, words):
+    await swarm.create("", "db", text(rest=f"annotations {{ labels {{ key: '{IMAGE}' value: 'db:1' }} }}"), "shop")
+    await start(swarm, **state)
+    given = DeployInput(spec={"services": [spec("shop_web", stack="shop")]}, prune=prune, resolve_image="never")
+    with swarm.operations.begin(act_as(swarm, "")) as op, refused(words):
+        planned = await make_plan(swarm.store, op, "shop", given)
+        assert any(step.action == "remove" for step in planned.plan.steps) == prune
