@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.cluster.shared_folders import unbound_source
 from tests.storm.checks import Row
 from tests.storm.record import Record, now
 from tests.storm.storm import Storm, repeated
@@ -99,7 +100,9 @@ class FlowStorm(Storm):
             "init": True,
             "command": [*self._program, *map(str, arguments)],
             "hostname": "{{.Node.Hostname}}-{{.Task.ID}}",
-            "volumes": [f"{path}:{path}:{mode}" for path, mode in self._mounts.items()],
+            "volumes": [
+                f"{unbound_source(path) if mode == 'rw' else path}:{path}:{mode}" for path, mode in self._mounts.items()
+            ],
             "networks": [network],
             "deploy": {"placement": {"constraints": [constraint]}},
         }
