@@ -56,9 +56,9 @@ def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
     if service is not None and is_scheduled(service):
         # runs.py removes a scheduled job's tasks one run at a time.
         return []
-    keepers = image_volumes.needed_tasks(service, tables) if service is not None else set()
-    too_many = max(0, too_many - sum(task.id in keepers and not is_desired_to_run(task) for task in slot))
-    needed = _still_needed(service, oldest_first) | keepers if service is not None else set()
+    holders = image_volumes.needed_tasks(service, tables) if service is not None else set()
+    too_many = max(0, too_many - sum(task.id in holders and not is_desired_to_run(task) for task in slot))
+    needed = _still_needed(service, oldest_first) | holders if service is not None else set()
     # A terminated task that is still wanted must be kept, because its replacement has not been created yet.
     old = [
         task

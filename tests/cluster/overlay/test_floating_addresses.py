@@ -34,7 +34,10 @@ def node() -> Iterator[tuple[str, str]]:
 
 
 def do(node: str, what: str) -> str:
-    imports = "import subprocess; from flota.overlay.kernel import announcements, floating_addresses as kernel"
+    imports = (
+        "import subprocess; from flota.overlay.kernel import announcements; "
+        "from flota.overlay.ingress import floating_addresses as kernel"
+    )
     script = f"{imports}; print({what})"
     return run("ip", "netns", "exec", node, sys.executable, "-c", script).strip()
 
