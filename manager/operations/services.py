@@ -43,7 +43,7 @@ from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
 from flota.manager.operations.slice_meaning import record_slice_meaning
-from flota.manager.operations.spec_limits import check_size, check_template_work
+from flota.manager.operations.spec_limits import check_size, check_templates_and_patterns, record_template_limits
 from flota.manager.operations.volumes import check_volume_options
 from flota.manager.store import Transaction, tasks_of
 from flota.model import features
@@ -124,7 +124,8 @@ def create_service(
     _note_release_command(service, asked if goes_back else ServiceSpec())
     _complete(tx, op, service.spec, None)
     if not goes_back:
-        check_template_work(tx, service.spec, None)
+        check_templates_and_patterns(tx, service.spec, None)
+        record_template_limits(tx, service, None)
     _admit(tx, op, service, None)
     service.spec_version.index = op.next_version()
     runs.follow_spec(tx, op, service, None)
@@ -268,7 +269,8 @@ def _with_spec(
     keep_admins_login(tx, op.caller_in(tx), changed.spec, stored.spec)
     if changed.spec != stored.spec:
         if not origin.is_stored:
-            check_template_work(tx, changed.spec, stored)
+            check_templates_and_patterns(tx, changed.spec, stored)
+            record_template_limits(tx, changed, stored)
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
         goes_back = origin.is_stored or origin.is_rollback

@@ -14,8 +14,8 @@ from flota.specs.services.task_templates import (
     FIELD_STEPS,
     NAME_STEPS,
     example_task,
+    exempting,
     field_templates,
-    is_admissible,
     name_templates,
     takes_at_most,
 )
@@ -42,7 +42,13 @@ def check_size(tx: Transaction, spec: ServiceSpec, stored: Service | None) -> No
     raise InvalidArgument(spec_too_large(size))
 
 
-def check_template_work(tx: Transaction, spec: ServiceSpec, stored: Service | None) -> None:
+def record_template_limits(tx: Transaction, changed: Service, stored: Service | None) -> None:
+    """Limit the steps of the service's templates from now on, except for those that are stored already."""
+    if not changed.HasField("template_limits"):
+        changed.template_limits.CopyFrom(exempting(_stored_specs(tx, stored)))
+
+
+def check_templates_and_patterns(tx: Transaction, spec: ServiceSpec, stored: Service | None) -> None:
     """Raise InvalidArgument if a task's templates take too many steps, or RE2 cannot match a pattern of its log."""
     known = _stored_specs(tx, stored)
     for templates_in, steps, where in _TEMPLATES:
@@ -76,4 +82,4 @@ def _stored_specs(tx: Transaction, stored: Service | None) -> list[ServiceSpec]:
 def _is_within_limit(steps: int, templates: tuple[str, ...], spec: ServiceSpec) -> bool:
     if not templates:
         return True
-    return is_admissible(steps, templates) and takes_at_most(steps, templates, example_task(Service(), 1, spec=spec))
+    return takes_at_most(steps, templates, example_task(Service(), 1, spec=spec))

@@ -13,6 +13,7 @@ from flota.manager.store import ReadTables
 from flota.model.task_states import is_replica, is_wanted
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import is_idle
+from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import RestartPolicy
@@ -32,7 +33,7 @@ class Priorities:
         self.forget(service.id)
         if not service.spec.HasField("global") or is_idle(service) or service.waits_for or service.gate.stage:
             return
-        task = Task(service_id=service.id, spec=service.spec.task, service_annotations=service.spec.annotations)
+        task = example_task(service)
         task.endpoint.spec.CopyFrom(service.spec.endpoint)
         if reserves_resources(task):
             self._global[service.id] = task

@@ -53,8 +53,8 @@ def expanded(task: Task, node: NodeFacts) -> Task:
     if not task.service_id or not (names or fields):
         return result
     within = partial(_render, template_data(task, node), template_functions(task))
-    render_name = partial(within, budget_for(NAME_STEPS, names))
-    render = partial(within, budget_for(FIELD_STEPS, fields))
+    render_name = partial(within, budget_for(NAME_STEPS, names, task))
+    render = partial(within, budget_for(FIELD_STEPS, fields, task))
     container.hostname = render_name("hostname", container.hostname)
     for index, entry in enumerate(container.env):
         name, equals, value = entry.partition("=")

@@ -1,14 +1,16 @@
 """The data for templates in a task's spec, as in SwarmKit's template package. Shared by workers and managers."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
+from hashlib import sha256
 from typing import Any
 
 from flota.model.task_states import is_maintenance, kind_of_slot, task_name, template_slot
 from flota.templates import Budget, OverBudget, Row, Strings, Template, TemplateError
-from flota.v1.objects_pb2 import Config, Node, Secret, Service, Task
+from flota.v1.objects_pb2 import Config, Node, Secret, Service, Task, TemplateLimits
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Platform
 
@@ -77,19 +79,34 @@ def takes_at_most(steps: int, templates: tuple[str, ...], task: Task) -> bool:
     return True
 
 
-@lru_cache(maxsize=256)
-def is_admissible(steps: int, templates: tuple[str, ...]) -> bool:
-    """Whether the templates stay within `steps` for a task without any data. A new spec is refused otherwise."""
-    return takes_at_most(steps, templates, Task())
+def exempting(specs: Iterable[ServiceSpec]) -> TemplateLimits:
+    """Return limits that do not apply to the templates of these specs."""
+    exempt = Counter[bytes]()
+    for spec in specs:
+        exempt |= _digests((*name_templates(spec.task), *field_templates(spec.task)))
+    return TemplateLimits(exempt=sorted(exempt.elements()))
 
 
-def budget_for(steps: int, templates: tuple[str, ...]) -> Budget | None:
-    """Return the budget for one expansion of the templates.
+def template_limits(service: Service) -> TemplateLimits:
+    """Return the limits for the service's next task."""
+    return service.template_limits if service.HasField("template_limits") else exempting([service.spec])
 
-    Templates that are not admissible were stored before there were budgets, and get none. That depends on their text
-    alone, so managers and workers agree on it.
-    """
-    return Budget(steps) if is_admissible(steps, templates) else None
+
+def is_limited(templates: tuple[str, ...], task: Task) -> bool:
+    """Whether the task's templates have a limit of steps. Those that an earlier release stored have none."""
+    if not task.HasField("template_limits"):
+        return False
+    exempt = task.template_limits.exempt
+    return not (exempt and _digests(templates) <= Counter(exempt))
+
+
+def _digests(templates: Iterable[str]) -> Counter[bytes]:
+    return Counter(sha256(text.encode()).digest()[:12] for text in templates)
+
+
+def budget_for(steps: int, templates: tuple[str, ...], task: Task) -> Budget | None:
+    """Return the budget for one expansion of the task's templates."""
+    return Budget(steps) if is_limited(templates, task) else None
 
 
 @lru_cache(maxsize=64)
@@ -140,6 +157,7 @@ def example_task(service: Service, slot: int = 0, node_id: str = "", spec: Servi
         slot=slot,
         node_id=node_id,
         slice_ends=slice_ends_in(service, slot, node_id),
+        template_limits=template_limits(service),
     )
 
 
@@ -165,7 +183,8 @@ def expand(text: str, task: Task, node: Node | None, slot: str = "") -> str:
     facts = NodeFacts(node.id, node.description.hostname, node.description.platform, node.spec.annotations.labels)
     names = name_templates(task.spec)
     inputs = _Inputs(template_data(task, facts, slot), template_functions(task))
-    return _rendered(names if text in names else (text,), inputs).get(text, "")
+    templates = names if text in names else (text,)
+    return _rendered(templates, inputs, is_limited(templates, task)).get(text, "")
 
 
 @dataclass(frozen=True)
@@ -181,8 +200,8 @@ class _Inputs:
 
 # The leader's loops ask for the same expansion dozens of times.
 @lru_cache(maxsize=1024)
-def _rendered(templates: tuple[str, ...], inputs: _Inputs) -> Mapping[str, str]:
-    budget, results = budget_for(NAME_STEPS, templates), {}
+def _rendered(templates: tuple[str, ...], inputs: _Inputs, has_limit: bool) -> Mapping[str, str]:
+    budget, results = Budget(NAME_STEPS) if has_limit else None, {}
     for text in templates:
         try:
             results[text] = _parsed(text).render(inputs.data, inputs.functions, budget)

@@ -114,6 +114,8 @@ def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHo
         return is_news and tables.nodes.get(one.node_id) is not None and path in paths_of(one, tables)
 
     slotless = Task(spec=task.spec, service_annotations=task.service_annotations, slice_ends=has_former_slice(task))
+    if task.HasField("template_limits"):
+        slotless.template_limits.CopyFrom(task.template_limits)
     is_per_slot = path not in paths_of(slotless, tables)
     slot = service.id, template_slot(task)
     tasks = tables.tasks.by("slot", slot) if is_per_slot else tables.tasks.by("service", service.id)

@@ -22,7 +22,7 @@ from flota.specs.rollout.lifecycle import is_down, occupies_node, was_assigned
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import runs_service_steps_in_task
 from flota.specs.services.replicas import has_one_replica
-from flota.specs.services.task_templates import slice_ends_in
+from flota.specs.services.task_templates import slice_ends_in, template_limits
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import (
@@ -68,6 +68,7 @@ def new_task(
         runs_service_steps=runs_service_steps_in_task(service.spec),
         measured=bool(service.spec.autoscale.target_cpu),
         slice_ends=slice_ends_in(service, slot, node_id),
+        template_limits=template_limits(service),
         in_quorum=bool(service.spec.quorum),
         keeps_affinities=bool(affinities_of(service.spec.task.placement.constraints)),
         in_stack_cgroup=True,

@@ -1361,6 +1361,7 @@ class Service(_message.Message):
     UNDECLARED_WRITERS_FIELD_NUMBER: _builtins.int
     DECLARED_WITH_FIELD_NUMBER: _builtins.int
     WENT_BACK_FIELD_NUMBER: _builtins.int
+    TEMPLATE_LIMITS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
     """A human-readable description of what blocks the service's first tasks or its update; empty if nothing does."""
@@ -1497,6 +1498,10 @@ class Service(_message.Message):
     def declared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ids of the services that have it in `undeclared_writers`, if a deploy has sent it since."""
 
+    @_builtins.property
+    def template_limits(self) -> Global___TemplateLimits:
+        """Unset if a release before 0.11.0 stored the spec. Read it with `template_limits` (task_templates.py)."""
+
     def __init__(
         self,
         *,
@@ -1539,10 +1544,11 @@ class Service(_message.Message):
         undeclared_writers: _abc.Iterable[_builtins.str] | None = ...,
         declared_with: _abc.Iterable[_builtins.str] | None = ...,
         went_back: _builtins.bool = ...,
+        template_limits: Global___TemplateLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "template_limits", b"template_limits", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2016,6 +2022,7 @@ class Task(_message.Message):
     IN_STACK_CGROUP_FIELD_NUMBER: _builtins.int
     KEEPS_AFFINITIES_FIELD_NUMBER: _builtins.int
     SLICE_ENDS_FIELD_NUMBER: _builtins.int
+    TEMPLATE_LIMITS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """---- Identity and spec ----"""
     kind: Global___Task.Kind.ValueType
@@ -2291,6 +2298,10 @@ class Task(_message.Message):
     def allow_from(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The service's allow_from when the task was created. Nodes enforce the current list (NetworkService.allow_from)."""
 
+    @_builtins.property
+    def template_limits(self) -> Global___TemplateLimits:
+        """Unset if a release before 0.11.0 created the task. Its templates have no limit of steps then."""
+
     def __init__(
         self,
         *,
@@ -2372,14 +2383,39 @@ class Task(_message.Message):
         in_stack_cgroup: _builtins.bool = ...,
         keeps_affinities: _builtins.bool = ...,
         slice_ends: _builtins.bool = ...,
+        template_limits: Global___TemplateLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "inherited_volumes", b"inherited_volumes", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "inherited_volumes", b"inherited_volumes", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Task: _TypeAlias = Task  # noqa: Y015
+
+@_typing.final
+class TemplateLimits(_message.Message):
+    """TemplateLimits says that templates have a limit of steps."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXEMPT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def exempt(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The digests of the templates that were stored before there was a limit, one for each occurrence. These have none."""
+
+    def __init__(
+        self,
+        *,
+        exempt: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exempt", b"exempt"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TemplateLimits: _TypeAlias = TemplateLimits  # noqa: Y015
 
 @_typing.final
 class EarlierListeners(_message.Message):

@@ -6,7 +6,6 @@ import os
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
@@ -144,7 +143,7 @@ def order_of(
             "ContainerLabels": Strings(labels),
         }
     )
-    budget = budget_for(FIELD_STEPS, tuple(text for text in options.values() if "{{" in text))
+    budget = budget_for(FIELD_STEPS, tuple(text for text in options.values() if "{{" in text), task)
 
     def expanded(text: str) -> str:
         try:
@@ -176,9 +175,11 @@ def _chosen(options: Mapping[str, str], option: str, values: Mapping[str, str]) 
     """Return the entries of `values` that `option` lists by name, or that its "-regex" option matches."""
     named = [name for name in options.get(option, "").split(",") if name in values]
     if pattern := options.get(f"{option}-regex"):
-        # A stored pattern may have syntax that RE2 lacks, such as (?!…). It selects nothing, and the task starts.
-        with suppress(ValueError):
+        try:
             named += filter(Pattern(pattern).is_in, values)
+        except ValueError:
+            # Managers refuse a new pattern that RE2 cannot compile. Releases before 0.11.0 stored Python's syntax.
+            named += filter(re.compile(pattern).search, values)
     return {name: values[name] for name in named}
 
 

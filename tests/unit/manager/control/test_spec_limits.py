@@ -3,11 +3,12 @@
 import pytest
 
 from flota.manager.changes import Group, commit
-from flota.manager.operations import spec_limits
+from flota.manager.operations import services, spec_limits
 from flota.manager.operations.spec_limits import MAX_SPEC_BYTES
 from flota.rpc.errors import InvalidArgument
+from flota.specs.services.task_templates import example_task, expand
 from flota.v1.control_pb2 import RemoveServiceRequest, UpdateServiceRequest
-from flota.v1.objects_pb2 import Task
+from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import Mount
 from tests.unit.manager.control.specs import create_service, image, refused, replicas, service_spec, update_service
 
@@ -50,6 +51,7 @@ async def stored_earlier(cluster, monkeypatch, change):
         patch.setattr(spec_limits, "MAX_SPEC_BYTES", 1 << 30)
         patch.setattr(spec_limits, "_is_within_limit", lambda *_: True)
         patch.setattr(spec_limits, "Pattern", str)
+        patch.setattr(services, "record_template_limits", lambda *_: None)
         return await create_service(cluster, "web", change)
 
 
@@ -86,6 +88,25 @@ async def test_a_stored_spec_past_a_limit_can_do_all_but_grow(cluster, monkeypat
     assert service.spec.task.container.env
     await cluster.control.RemoveService(RemoveServiceRequest(service_id=service.id), None)
     assert not cluster.store.services
+
+
+async def test_only_a_stored_template_may_exceed_its_steps_through_a_label(cluster, monkeypatch):
+    def sources_on_node(service):
+        node = Node(spec={"annotations": {"labels": {"note": "x" * 5000}}})
+        return [expand(mount.source, example_task(service, 1), node) for mount in service.spec.task.container.mounts]
+
+    by_label = sources("{{range len .Node.Labels.note}}{{end}}")
+    assert sources_on_node(await create_service(cluster, "new", by_label)) == [""]
+    service = await stored_earlier(cluster, monkeypatch, by_label)
+    assert sources_on_node(service) == ["data0"]
+    service = await update_service(cluster, service, variables("{{.Task.Slot}}"))
+    assert sources_on_node(service) == ["data0"]
+    service = await update_service(cluster, service, by_label)
+    assert sources_on_node(service) == ["", ""]
+    back = UpdateServiceRequest(
+        service_id=service.id, version=service.meta.version, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS
+    )
+    assert sources_on_node((await cluster.control.UpdateService(back, None)).service) == ["data0"]
 
 
 async def test_the_tasks_of_the_largest_stored_spec_can_be_replaced(cluster):

@@ -196,9 +196,9 @@ async def test_syslog_to_a_local_socket_uses_the_configured_format(
 
 @pytest.mark.parametrize(
     ("pattern", "extra"),
-    [("^COL", {"COLOUR": "red"}), ("^(?!SECRET)", {}), ("^(((.*)*)*){9}!", {})],
+    [("^COL", {"COLOUR": "red"}), ("^(?=COL)", {"COLOUR": "red"}), ("^COL(?!OUR)", {}), ("^(((.*)*)*){9}!", {})],
 )
-def test_a_pattern_of_variables_is_matched_by_re2(pattern: str, extra: dict[str, str]) -> None:
+def test_a_pattern_of_variables_is_matched_by_re2_if_it_has_that_syntax(pattern: str, extra: dict[str, str]) -> None:
     assert order("syslog", **{"env-regex": pattern}).extra == extra
 
 

@@ -4,9 +4,10 @@ import threading
 
 import pytest
 
-from flota.specs.services.task_templates import NodeFacts, expand
+from flota.specs.services.task_templates import NodeFacts, exempting, expand
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Config, Node, Task
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Platform
 from flota.worker.runtime.container import BadContainer
 from flota.worker.tasks import template
@@ -18,7 +19,7 @@ BY_LABEL = "{{range len .Node.Labels.note}}{{end}}"
 
 
 def mounting(*sources: str) -> Task:
-    task = Task(id="t", service_id="s", slot=1)
+    task = Task(id="t", service_id="s", slot=1, template_limits={})
     for source in sources:
         task.spec.container.mounts.add(source=source, target="/data")
     return task
@@ -58,12 +59,17 @@ def test_variables_share_a_larger_budget() -> None:
         expanded(task, labelled(700)[1])
 
 
-def test_templates_that_were_stored_before_the_budgets_still_expand() -> None:
-    source = "data{{range 5000}}{{end}}-{{.Task.Slot}}"
+@pytest.mark.parametrize("is_old_task", [True, False])
+def test_templates_that_were_stored_before_the_budgets_still_expand(is_old_task: bool) -> None:
+    source = f"data{BY_LABEL}-{{{{.Task.Slot}}}}"
+    node, facts = labelled(5000)
     task = mounting(source)
     task.spec.container.env.append("A={{range 30000}}{{end}}x")
-    container = expanded(task, NODE).spec.container
-    assert expand(source, task, None) == container.mounts[0].source == "data-1"
+    task.template_limits.CopyFrom(exempting([ServiceSpec(task=task.spec)]))
+    if is_old_task:
+        task.ClearField("template_limits")
+    container = expanded(task, facts).spec.container
+    assert expand(source, task, node) == container.mounts[0].source == "data-1"
     assert container.env == ["A=x"]
 
 
