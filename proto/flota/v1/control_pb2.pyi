@@ -2656,10 +2656,13 @@ class CheckChangesRequest(_message.Message):
         def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
     DEPLOYED_STACK_FIELD_NUMBER: _builtins.int
+    FROM_FILE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     ONLY_ASKS_FIELD_NUMBER: _builtins.int
     deployed_stack: _builtins.str
     """Set if the changes deploy this stack, and so name all services of its file."""
+    from_file: _builtins.bool
+    """The specs come from a Compose file, so a volume without a stack's label is an external one, which must exist."""
     only_asks: _builtins.bool
     """The caller only queries its permissions. A denial is returned in `denied` and is not recorded in the audit log."""
     @_builtins.property
@@ -2668,12 +2671,13 @@ class CheckChangesRequest(_message.Message):
         self,
         *,
         deployed_stack: _builtins.str = ...,
+        from_file: _builtins.bool = ...,
         changes: _abc.Iterable[Global___CheckChangesRequest.Change] | None = ...,
         only_asks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "deployed_stack", b"deployed_stack", "only_asks", b"only_asks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "deployed_stack", b"deployed_stack", "from_file", b"from_file", "only_asks", b"only_asks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -154,6 +154,26 @@ class StackSpec(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnappliedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SERVICES_FIELD_NUMBER: _builtins.int
     NETWORKS_FIELD_NUMBER: _builtins.int
     SECRETS_FIELD_NUMBER: _builtins.int
@@ -166,6 +186,10 @@ class StackSpec(_message.Message):
     LOCATIONS_FIELD_NUMBER: _builtins.int
     EXPLICIT_RESTARTS_FIELD_NUMBER: _builtins.int
     UNNAMED_REPLICAS_FIELD_NUMBER: _builtins.int
+    UNAPPLIED_FIELD_NUMBER: _builtins.int
+    LISTS_UNAPPLIED_FIELD_NUMBER: _builtins.int
+    lists_unapplied: _builtins.bool
+    """Set by clients from 0.11.0 on. Older ones report `unapplied` only among the warnings."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """In the order of their deployment."""
@@ -208,6 +232,10 @@ class StackSpec(_message.Message):
     def unnamed_replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services whose files do not name their replicas."""
 
+    @_builtins.property
+    def unapplied(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """What the files ask for and a deploy cannot apply: a sentence for each key of stacks/unapplied.py."""
+
     def __init__(
         self,
         *,
@@ -223,10 +251,12 @@ class StackSpec(_message.Message):
         locations: _abc.Mapping[_builtins.str, _findings_pb2.FileLocation] | None = ...,
         explicit_restarts: _abc.Iterable[_builtins.str] | None = ...,
         unnamed_replicas: _abc.Iterable[_builtins.str] | None = ...,
+        unapplied: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        lists_unapplied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -513,6 +543,26 @@ class StackRevision(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnappliedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     STACK_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     DEPLOYED_AT_FIELD_NUMBER: _builtins.int
@@ -526,6 +576,8 @@ class StackRevision(_message.Message):
     PINNED_VERSIONS_FIELD_NUMBER: _builtins.int
     SHARING_FIELD_NUMBER: _builtins.int
     SINGLE_REPLICAS_FIELD_NUMBER: _builtins.int
+    UNAPPLIED_FIELD_NUMBER: _builtins.int
+    LISTS_UNAPPLIED_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     LISTS_WARNINGS_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
@@ -538,6 +590,7 @@ class StackRevision(_message.Message):
     """A human-readable origin: the file names, or "rollback to 3"."""
     summary: _builtins.str
     """A human-readable summary of the changes, such as "1 created, 2 changed"."""
+    lists_unapplied: _builtins.bool
     lists_warnings: _builtins.bool
     """Set from 0.4.0 on, to tell a revision without warnings from one of a release that stored none."""
     @_builtins.property
@@ -571,6 +624,10 @@ class StackRevision(_message.Message):
         """The services whose files say `replicas: 1`, which a spec cannot tell from the default. Empty before 0.11.0."""
 
     @_builtins.property
+    def unapplied(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """As in StackSpec, with the networks and volumes that the plan has added."""
+
+    @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in StackSpec."""
 
@@ -594,13 +651,15 @@ class StackRevision(_message.Message):
         pinned_versions: _abc.Iterable[_builtins.str] | None = ...,
         sharing: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         single_replicas: _abc.Iterable[_builtins.str] | None = ...,
+        unapplied: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        lists_unapplied: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         lists_warnings: _builtins.bool = ...,
         compose: Global___StackSource | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_unapplied", b"lists_unapplied", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "unapplied", b"unapplied", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
