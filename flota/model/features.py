@@ -38,6 +38,7 @@ class Feature(NamedTuple):
 CREATION_INDEX = Feature(5, "the order of objects by Raft index")
 GO_SLICES = Feature(6, "Go's meaning of the template function slice")
 KEPT_DATA = Feature(13, "services that stay with their data")
+TUNNELS_ALWAYS = Feature(13, "--node-tunnels always")
 
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:

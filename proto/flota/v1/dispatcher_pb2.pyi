@@ -676,7 +676,7 @@ Global___NetworkService: _TypeAlias = NetworkService  # noqa: Y015
 
 @_typing.final
 class WanNode(_message.Message):
-    """WanNode describes a node as a tunnel peer, in a swarm that spans more than one private network."""
+    """WanNode describes a node as a tunnel peer."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -689,6 +689,8 @@ class WanNode(_message.Message):
     MTU_FIELD_NUMBER: _builtins.int
     RELAY_FIELD_NUMBER: _builtins.int
     REQUIRED_FIELD_NUMBER: _builtins.int
+    NEIGHBOUR_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     vtep: _builtins.str
     """As in NetworkPeer."""
@@ -697,13 +699,19 @@ class WanNode(_message.Message):
     local_address: _builtins.str
     """The address at which nodes at the same site reach the node."""
     inside: _builtins.bool
-    """The node is in the managers' private network. Two such nodes need no tunnel."""
+    """The node is in the managers' private network, and exchanges plain VXLAN with the other such nodes."""
     mtu: _builtins.int
     """The MTU of the node's interface."""
     relay: _builtins.bool
     """The node forwards packets between nodes that have no direct tunnel. At most one node is the relay."""
     required: _builtins.bool
     """Never send unencrypted traffic to the node, even while its tunnel is down."""
+    neighbour: _builtins.bool
+    """The node is in the managers' private network, but uses tunnels there too; `inside` is then false. Two such nodes
+    reach each other at `vtep`, and need neither probes nor the relay.
+    """
+    round_trip_ms: _builtins.int
+    """As in NodeStatus; set only for a neighbour."""
     @_builtins.property
     def key(self) -> _types_pb2.TunnelKey: ...
     def __init__(
@@ -718,10 +726,12 @@ class WanNode(_message.Message):
         mtu: _builtins.int = ...,
         relay: _builtins.bool = ...,
         required: _builtins.bool = ...,
+        neighbour: _builtins.bool = ...,
+        round_trip_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "inside", b"inside", "key", b"key", "local_address", b"local_address", "mtu", b"mtu", "open_address", b"open_address", "relay", b"relay", "required", b"required", "vtep", b"vtep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "inside", b"inside", "key", b"key", "local_address", b"local_address", "mtu", b"mtu", "neighbour", b"neighbour", "open_address", b"open_address", "relay", b"relay", "required", b"required", "round_trip_ms", b"round_trip_ms", "vtep", b"vtep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1230,7 +1230,7 @@ class ClusterSpec(_message.Message):
     volume_move_rate: _builtins.int
     """The bandwidth limit of each volume copy, and the default for each move, in bytes per second; 0 = no limit."""
     node_tunnels: _types_pb2.NodeTunnels.ValueType
-    """The tunnel policy between nodes that are not in the same private network."""
+    """Which nodes reach each other through WireGuard."""
     log_space: _builtins.int
     """The disk space in bytes that removed tasks' logs may take on each node. Unset = 1 GiB; 0 = none are kept."""
     @_builtins.property

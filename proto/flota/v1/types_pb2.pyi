@@ -339,23 +339,27 @@ class _NodeTunnelsEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeTunne
     NODE_TUNNELS_UNSPECIFIED: _NodeTunnels.ValueType  # 0
     """In swarms of earlier releases: off."""
     NODE_TUNNELS_REQUIRED: _NodeTunnels.ValueType  # 1
-    """Traffic between such nodes is never sent unencrypted."""
+    """Traffic between nodes that are not in one private network is never sent unencrypted."""
     NODE_TUNNELS_OPTIONAL: _NodeTunnels.ValueType  # 2
     """A pair whose tunnel does not come up uses plain VXLAN."""
     NODE_TUNNELS_OFF: _NodeTunnels.ValueType  # 3
     """Plain VXLAN: every node must be reachable at its advertised address."""
+    NODE_TUNNELS_ALWAYS: _NodeTunnels.ValueType  # 4
+    """As REQUIRED, and also between the nodes of one private network. The default of new swarms."""
 
 class NodeTunnels(_NodeTunnels, metaclass=_NodeTunnelsEnumTypeWrapper):
-    """NodeTunnels says whether nodes that are not in one private network reach each other through WireGuard."""
+    """NodeTunnels says which nodes reach each other through WireGuard."""
 
 NODE_TUNNELS_UNSPECIFIED: NodeTunnels.ValueType  # 0
 """In swarms of earlier releases: off."""
 NODE_TUNNELS_REQUIRED: NodeTunnels.ValueType  # 1
-"""Traffic between such nodes is never sent unencrypted."""
+"""Traffic between nodes that are not in one private network is never sent unencrypted."""
 NODE_TUNNELS_OPTIONAL: NodeTunnels.ValueType  # 2
 """A pair whose tunnel does not come up uses plain VXLAN."""
 NODE_TUNNELS_OFF: NodeTunnels.ValueType  # 3
 """Plain VXLAN: every node must be reachable at its advertised address."""
+NODE_TUNNELS_ALWAYS: NodeTunnels.ValueType  # 4
+"""As REQUIRED, and also between the nodes of one private network. The default of new swarms."""
 Global___NodeTunnels: _TypeAlias = NodeTunnels  # noqa: Y015
 
 class _NodePressure:
