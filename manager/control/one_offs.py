@@ -16,13 +16,14 @@ from flota.manager.availability import availability
 from flota.manager.control import maintenance
 from flota.manager.control.base import ControlBase
 from flota.manager.homes.placement.homes import follows_volumes, has_run, local_volumes, mounting
+from flota.manager.homes.placement.image_volumes import unshared_paths
 from flota.manager.nodecalls.task_lookup import resolver_of, running_task
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.registry_logins import login_for
 from flota.manager.operations.rules import check_container, check_image
 from flota.manager.operations.signatures import check_signed
-from flota.manager.orchestrator.model.tasks import is_node_ready, make_command, new_task
+from flota.manager.orchestrator.model.tasks import is_node_ready, leave_image_volumes_out, make_command, new_task
 from flota.manager.orchestrator.modes import one_offs
 from flota.manager.store import Transaction, tasks_of
 from flota.model import log_drivers
@@ -78,6 +79,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     if service.recovery_hold.reason:
         raise FailedPrecondition(f"service {name} waits for {service.recovery_hold.reason}")
     task = _new_task(tx, op, service, RUN_SLOTS, id, request.command, keeps_volumes=request.volumes)
+    leave_image_volumes_out(task, unshared_paths(service, tx))
     task.spec.container.tty, task.spec.container.open_stdin = request.tty, request.stdin
     _apply(request.process, task.spec.container)
     if not request.detach:

@@ -42,10 +42,20 @@ async def unless_files_are_lost(outcome: Outcome, task: Task, containers: Contai
         target = task.spec.container.mounts[index].target
         with suppress(OSError):
             if await asyncio.to_thread(containers.has_left_files, task.id, index, target):
-                remedy = "make it a pre_start step" if is_release(task) else "use `flota run --volumes` or `flota exec`"
-                error = (
-                    f"volume {volume} is not mounted, so the files that the command left at {target} are lost: "
-                    f"{remedy}, or give the volume on-loss=empty if its files are disposable"
-                )
-                return Outcome(FAILED, "failed", error, outcome.exit)
+                return Outcome(FAILED, "failed", _loss(task, volume, target), outcome.exit)
     return outcome
+
+
+def _loss(task: Task, volume: str, target: str) -> str:
+    remedy = "make it a pre_start step" if is_release(task) else "use `flota exec`"
+    if not volume:
+        return (
+            f"only the service's replica has the image's VOLUME {target}, so the files that the command left there are "
+            f"lost: {remedy}, or give the service an unnamed volume there if its files are disposable"
+        )
+    if not is_release(task):
+        remedy = "use `flota run --volumes` or `flota exec`"
+    return (
+        f"volume {volume} is not mounted, so the files that the command left at {target} are lost: "
+        f"{remedy}, or give the volume on-loss=empty if its files are disposable"
+    )

@@ -57,6 +57,12 @@ def paths_at_risk(holder: Task | None, spec: TaskSpec) -> list[str]:
     return sorted(path for path in unmounted if not is_disposable(path, spec.container.mounts))
 
 
+def unshared_paths(service: Service, tables: ReadTables) -> list[str]:
+    """The VOLUMEs whose files the service's commands do not see, as the service has no mount there."""
+    mounts = service.spec.task.container.mounts
+    return [one for one in paths_at_risk(holder_of(service, tables), service.spec.task) if not mount_at(one, mounts)]
+
+
 def _is_mounted(path: str, task: Task) -> bool:
     return mount_at(path, task.spec.container.mounts) is not None
 

@@ -147,6 +147,14 @@ def _leave_volumes_out(task: Task, checks_files: bool) -> None:
             mounts.add(type=Mount.TYPE_VOLUME, target=mount.target)
 
 
+def leave_image_volumes_out(task: Task, paths: Sequence[str]) -> None:
+    """Make a command fail if it leaves files at a VOLUME whose files only the service's replica has."""
+    mounts = task.spec.container.mounts
+    for path in paths:
+        task.left_out_volumes[len(mounts)] = ""
+        mounts.add(type=Mount.TYPE_VOLUME, target=path)
+
+
 def with_desired_state(task: Task, desired: Desired, now: float, why: str = "", by: str = ORCHESTRATOR) -> Task:
     """Return a copy with a new desired state. `why` is added to the decision log.
 

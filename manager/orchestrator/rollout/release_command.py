@@ -7,11 +7,17 @@ once-per-service `pre_start` steps.
 
 from flota.manager.changes import Group
 from flota.manager.clock import seconds
+from flota.manager.homes.placement.image_volumes import unshared_paths
 from flota.manager.operations import gate_status, update_status
 from flota.manager.operations.decision_log import UPDATE
 from flota.manager.operations.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.model.decisions import Decision, World
-from flota.manager.orchestrator.model.tasks import is_node_ready, is_over_for_good, make_command
+from flota.manager.orchestrator.model.tasks import (
+    is_node_ready,
+    is_over_for_good,
+    leave_image_volumes_out,
+    make_command,
+)
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.supervision.restart import why_ended
@@ -116,7 +122,10 @@ def _new_task(service: Service, world: World) -> Task:
     task.runs_service_steps = bool(service_steps(spec)) and not runs_service_steps_in_task(spec)
     # A command that release 0.10.0 has accepted may leave files, so that its next update does not fail.
     is_new = service.HasField("earlier_release") and service.earlier_release.command != spec.release.command
-    make_command(task, spec.release.command, checks_files=is_new and not task.runs_service_steps)
+    checks_files = is_new and not task.runs_service_steps
+    make_command(task, spec.release.command, checks_files=checks_files)
+    if checks_files:
+        leave_image_volumes_out(task, unshared_paths(service, world.tables))
     del container.pre_start[:], container.post_start[:], container.pre_stop[:]
     if task.runs_service_steps:
         container.pre_start.extend(service_steps(spec))

@@ -2284,7 +2284,7 @@ class Task(_message.Message):
     @_builtins.property
     def left_out_volumes(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """The names of the service's volumes that the task lacks, by the index of the anonymous volume in their place. The
-        task fails if it leaves files there.
+        task fails if it leaves files there. The name is empty for a VOLUME of the image.
         """
 
     @_builtins.property

@@ -40,6 +40,10 @@ def test_postgresql_keeps_its_rows(make_lab: Callable[..., Lab], tmp_path: Path)
     m1.flota("node", "update", "--availability", "active", "m1")
     sql("create table rows as select generate_series(1, 1000)")
 
+    lost = m1.exec(["flota", "run", "db", "sh", "-c", "echo 1 >/data/migrated"], check=False)
+    assert (lost.returncode, "the image's VOLUME /data" in lost.stderr) == (1, True)
+    m1.flota("run", "db", "sh", "-c", "echo 1 >/tmp/harmless")
+
     m1.flota("task", "kill", "db.1")
     started = started_after(started)
     assert sql("insert into rows values (0)") == "INSERT 0 1"
