@@ -12,7 +12,7 @@ from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
-from flota.specs.volumes.writers import bound_device, holds_dependencies
+from flota.specs.volumes.writers import bound_device
 from flota.stacks.compose.canonical.mounts import mount_of
 from flota.stacks.compose.limits import count_templates
 from flota.stacks.compose.tree import Map, SourceLocation
@@ -70,13 +70,12 @@ class Containers:
             if mount.type == Mount.TYPE_VOLUME and mount.source in self._tree.get("volumes", {}):
                 self._set_volume(mount, here)
             elif mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or "pre_start" in service):
-                # Compose keeps anonymous volumes. Do not warn with pre_start, which often uses one to pass files.
-                effect = "so an update does not keep its data (give the volume a name)"
+                # It declares its files disposable, unlike in Compose. A pre_start step often uses one to pass files.
+                effect = "so an update does not keep its data (to keep it, give the volume a name)"
                 text = f"each task gets a new anonymous volume at {mount.target}, {effect}"
                 summary = f"each task gets a new anonymous volume at these paths, {effect}"
-                severity = Severity.NOTE if holds_dependencies(mount) else Severity.DATA_LOSS
                 self._warnings.append(
-                    Finding(text, severity, service=name, key="volumes", summary=summary, item=mount.target)
+                    Finding(text, Severity.NOTE, service=name, key="volumes", summary=summary, item=mount.target)
                 )
             container.mounts.append(mount)
         for text in service.get("tmpfs", ()):

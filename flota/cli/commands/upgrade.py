@@ -121,7 +121,7 @@ async def upgrade(
     snapshot = await swarm.survey(offers=not packages)
     target = await asyncio.to_thread(choose, snapshot, version, packages, _swarm_flags())
     _refuse_other_builds(snapshot, packages)
-    if target.due and not target.refusal:
+    if (check or target.due) and not target.refusal:
         await warn_of_ended_failovers(session)
     if check:
         _print_check(snapshot, target, form)

@@ -29,6 +29,14 @@ AWAITED = Code(
 )
 
 
+def how_to_mount(service: Service, path: str) -> str:
+    """Return the step that mounts a named volume. A stack's next deploy would remove a mount that its file lacks."""
+    if STACK in service.spec.annotations.labels:
+        return f"`volumes: [NAME:{path}]` in the stack's file"
+    mount = join_fields(["source=VOLUME", f"target={path}"])
+    return f"flota service update --mount-add {shell_words(mount, service.spec.annotations.name)}"
+
+
 @each_service
 def unmounted_image_volumes(view: View, service: Service) -> Findings:
     holder = image_volumes.holder_of(service, view.store)
@@ -41,13 +49,9 @@ def unmounted_image_volumes(view: View, service: Service) -> Findings:
             text = f"service {name} does not fail over once its image's VOLUME {path} holds files"
             if is_behind:
                 text = f"service {name} does not get the new image of its tag, as its VOLUME {path} holds files"
-            keep = join_fields(["source=VOLUME", f"target={path}"])
-            # The next deploy would remove a mount that the file lacks.
-            is_of_stack = STACK in service.spec.annotations.labels
-            command = f"flota service update --mount-add {shell_words(keep, name)}"
             fix = (
                 f"for a cache, add an unnamed volume: `volumes: [{path}]`; for data, a named one receives the files: "
-                + (f"`volumes: [NAME:{path}]` in the stack's file" if is_of_stack else command)
+                + how_to_mount(service, path)
             )
             yield UNMOUNTED.problem(service, text, fix, part=path, severity=WARNING if is_behind else ADVICE)
 

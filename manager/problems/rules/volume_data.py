@@ -8,6 +8,7 @@ from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away, lost_after
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
+from flota.manager.problems.rules.image_volumes import how_to_mount
 from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
@@ -15,7 +16,6 @@ from flota.specs.rollout.lifecycle import is_down, runs_or_will_run
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
-from flota.specs.syntax.pairs import join_fields
 from flota.specs.volumes.image_volumes import ending_volumes
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
 from flota.v1.types_pb2 import ContainerStatus, NodeAvailability, NodeState, TaskState
@@ -236,7 +236,7 @@ def hidden_volumes(view: View, service: Service) -> Findings:
         text = (
             f"the image of service {name} has a VOLUME at {path}: what is written there bypasses the mount at {target}"
         )
-        yield HIDDEN.problem(service, text, _how_to_mount(name, path), part=path)
+        yield HIDDEN.problem(service, text, _how_to_mount(service, path), part=path)
 
 
 @each_service
@@ -246,7 +246,7 @@ def anonymous_volumes(view: View, service: Service) -> Findings:
     name = service.spec.annotations.name
     for path in sorted({path for status in _running(view, service) for path in ending_volumes(status)}):
         text = f"the image of service {name} has a VOLUME at {path}: an update, a crash or a drain loses its files"
-        yield ANONYMOUS.problem(service, text, _how_to_mount(name, path), part=path)
+        yield ANONYMOUS.problem(service, text, _how_to_mount(service, path), part=path)
 
 
 @each_service
@@ -264,6 +264,5 @@ def _running(view: View, service: Service) -> list[ContainerStatus]:
     return [task.status.container for task in tasks if task.status.state == TaskState.TASK_STATE_RUNNING]
 
 
-def _how_to_mount(name: str, path: str) -> str:
-    mount = join_fields(["source=VOLUME", f"target={path}"])
-    return f"save those files; then: flota service update --mount-add {shell_words(mount, name)}"
+def _how_to_mount(service: Service, path: str) -> str:
+    return f"save those files; then: {how_to_mount(service, path)}"

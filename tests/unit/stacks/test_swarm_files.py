@@ -157,9 +157,9 @@ def test_a_data_folder_lists_its_subfolders(tmp_path):
     assert mount.volume_labels[SUBFOLDERS].split() == ["cache", "cache/views", "logs"]
 
 
-def test_an_anonymous_volume_of_packages_is_no_data():
+def test_an_anonymous_volume_declares_its_files_disposable():
     findings = stack(web("volumes: [/app/node_modules, /data]")).warnings
-    assert [finding.severity.name for finding in findings] == ["NOTE", "DATA_LOSS"]
+    assert [finding.severity.name for finding in findings] == ["NOTE", "NOTE"]
 
 
 @pytest.mark.parametrize(("image", "severity"), [("traefik:1.7", "HINT"), ("nginx", "WARNING")])

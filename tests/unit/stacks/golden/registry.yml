@@ -40,4 +40,4 @@ services:
       type: volume
 networks:
   default: {}
-# Warning: FILES/registry.yml:6: service registry: each task gets a new anonymous volume at /anonymous, so an update does not keep its data (give the volume a name)
+# Warning: FILES/registry.yml:6: service registry: each task gets a new anonymous volume at /anonymous, so an update does not keep its data (to keep it, give the volume a name)
