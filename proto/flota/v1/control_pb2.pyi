@@ -632,15 +632,18 @@ class CreateServiceRequest(_message.Message):
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     DEFERS_PORTS_FIELD_NUMBER: _builtins.int
     DEPLOYED_SERVICES_FIELD_NUMBER: _builtins.int
+    AWAITS_FORMER_WRITER_FIELD_NUMBER: _builtins.int
     as_given: _builtins.bytes
     """From Docker's API: Service.as_given."""
     defers_ports: _builtins.bool
     """The service replaces one of Docker's, so its replicas keep their directories. If it is stopped: Service.defers_ports."""
+    awaits_former_writer: _builtins.bool
+    """The deploy is repeated after a refusal for a former writer, which its file may have. The service waits for that one."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
     def deployed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """From `docker stack deploy`: the names of the services that it has sent so far, including this one."""
+        """From `docker stack deploy`: the names of the services that its file is known to have, including this one."""
 
     def __init__(
         self,
@@ -649,10 +652,11 @@ class CreateServiceRequest(_message.Message):
         as_given: _builtins.bytes = ...,
         defers_ports: _builtins.bool = ...,
         deployed_services: _abc.Iterable[_builtins.str] | None = ...,
+        awaits_former_writer: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "defers_ports", b"defers_ports", "deployed_services", b"deployed_services", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "awaits_former_writer", b"awaits_former_writer", "defers_ports", b"defers_ports", "deployed_services", b"deployed_services", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -901,15 +905,19 @@ class RemoveServiceRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SERVICE_ID_FIELD_NUMBER: _builtins.int
+    PRUNES_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
+    prunes: _builtins.bool
+    """A deploy prunes the service, which is refused if that deletes the files in its image's VOLUME."""
     def __init__(
         self,
         *,
         service_id: _builtins.str = ...,
+        prunes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_id", b"service_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prunes", b"prunes", "service_id", b"service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1360,6 +1360,7 @@ class Service(_message.Message):
     SHARED_VOLUMES_FIELD_NUMBER: _builtins.int
     UNDECLARED_WRITERS_FIELD_NUMBER: _builtins.int
     DECLARED_WITH_FIELD_NUMBER: _builtins.int
+    SCALED_FROM_FIELD_NUMBER: _builtins.int
     WENT_BACK_FIELD_NUMBER: _builtins.int
     TEMPLATE_LIMITS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -1385,6 +1386,8 @@ class Service(_message.Message):
     """
     written_by_operator: _builtins.bool
     """Whether an operator has ever written its spec. Releases before 0.10.0 do not set it."""
+    scaled_from: _builtins.int
+    """The number of replicas that its last deploy left, if it has been scaled by hand since; otherwise 0."""
     went_back: _builtins.bool
     """Its task spec comes from a rollback, so its task takes over the files in its image's VOLUMEs from any image."""
     @_builtins.property
@@ -1543,12 +1546,13 @@ class Service(_message.Message):
         shared_volumes: _abc.Iterable[_builtins.str] | None = ...,
         undeclared_writers: _abc.Iterable[_builtins.str] | None = ...,
         declared_with: _abc.Iterable[_builtins.str] | None = ...,
+        scaled_from: _builtins.int = ...,
         went_back: _builtins.bool = ...,
         template_limits: Global___TemplateLimits | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "template_limits", b"template_limits", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
