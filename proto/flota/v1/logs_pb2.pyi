@@ -48,6 +48,7 @@ class LogSelector(_message.Message):
     SERVICE_NAME_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
     TASK_NAME_FIELD_NUMBER: _builtins.int
+    ONLY_STACKS_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     """Selecting by name also finds the logs of deleted tasks, and requires LogOptions.archived."""
     stack: _builtins.str
@@ -57,6 +58,10 @@ class LogSelector(_message.Message):
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def only_stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names select only logs of these stacks; empty = all. The leader sets it to the subscriber's stacks."""
+
     def __init__(
         self,
         *,
@@ -65,10 +70,11 @@ class LogSelector(_message.Message):
         service_name: _builtins.str = ...,
         stack: _builtins.str = ...,
         task_name: _builtins.str = ...,
+        only_stacks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["service_ids", b"service_ids", "service_name", b"service_name", "stack", b"stack", "task_ids", b"task_ids", "task_name", b"task_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_stacks", b"only_stacks", "service_ids", b"service_ids", "service_name", b"service_name", "stack", b"stack", "task_ids", b"task_ids", "task_name", b"task_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
