@@ -37,6 +37,7 @@ class Feature(NamedTuple):
 # Stored data needs these two: an old log is replayed, and an old service is migrated, under the level of its time.
 CREATION_INDEX = Feature(5, "the order of objects by Raft index")
 GO_SLICES = Feature(6, "Go's meaning of the template function slice")
+FIREWALL_DECIDES = Feature(13, "a final list of the ports that bypass firewalls")
 LOGS_OF_STACKS = Feature(13, "logs that are limited to a user's stacks")
 KEPT_DATA = Feature(13, "services that stay with their data")
 TUNNELS_ALWAYS = Feature(13, "--node-tunnels always")

@@ -2412,6 +2412,7 @@ class UpdateClusterRequest(_message.Message):
     ROTATE_MANAGER_TOKEN_FIELD_NUMBER: _builtins.int
     ROTATE_UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     SUBNETS_FIELD_NUMBER: _builtins.int
+    ENFORCE_FIREWALL_FIELD_NUMBER: _builtins.int
     rotate_worker_token: _builtins.bool
     rotate_manager_token: _builtins.bool
     rotate_unlock_key: _builtins.bool
@@ -2422,6 +2423,10 @@ class UpdateClusterRequest(_message.Message):
     def spec(self) -> _specs_pb2.ClusterSpec: ...
     @_builtins.property
     def subnets(self) -> Global___SubnetChange: ...
+    @_builtins.property
+    def enforce_firewall(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.FirewallExemptions.Ports]:
+        """Remove these ports from Cluster.firewall_exemptions, whatever their owner."""
+
     def __init__(
         self,
         *,
@@ -2431,10 +2436,11 @@ class UpdateClusterRequest(_message.Message):
         rotate_manager_token: _builtins.bool = ...,
         rotate_unlock_key: _builtins.bool = ...,
         subnets: Global___SubnetChange | None = ...,
+        enforce_firewall: _abc.Iterable[_objects_pb2.FirewallExemptions.Ports] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "subnets", b"subnets", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "subnets", b"subnets", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforce_firewall", b"enforce_firewall", "rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "subnets", b"subnets", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

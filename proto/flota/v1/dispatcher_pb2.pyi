@@ -95,6 +95,7 @@ class SessionMessage(_message.Message):
     LOG_RETENTION_FIELD_NUMBER: _builtins.int
     LOG_SPACE_FIELD_NUMBER: _builtins.int
     LEADER_ID_FIELD_NUMBER: _builtins.int
+    FIREWALL_EXEMPTIONS_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     root_ca: _builtins.bytes
     """PEM of the root(s) to trust."""
@@ -146,6 +147,10 @@ class SessionMessage(_message.Message):
     def log_retention(self) -> _duration_pb2.Duration:
         """As in ClusterSpec."""
 
+    @_builtins.property
+    def firewall_exemptions(self) -> _objects_pb2.FirewallExemptions:
+        """As in Cluster."""
+
     def __init__(
         self,
         *,
@@ -165,10 +170,11 @@ class SessionMessage(_message.Message):
         log_retention: _duration_pb2.Duration | None = ...,
         log_space: _builtins.int | None = ...,
         leader_id: _builtins.str = ...,
+        firewall_exemptions: _objects_pb2.FirewallExemptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "node", b"node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "firewall_exemptions", b"firewall_exemptions", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "clone_reason", b"clone_reason", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "leader_id", b"leader_id", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_log_space", b"_log_space", "clone_reason", b"clone_reason", "firewall_exemptions", b"firewall_exemptions", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "leader_id", b"leader_id", "local_subnets", b"local_subnets", "log_retention", b"log_retention", "log_space", b"log_space", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__log_space: _TypeAlias = _typing.Literal["log_space"]  # noqa: Y015
     _WhichOneofArgType__log_space: _TypeAlias = _typing.Literal["_log_space", b"_log_space"]  # noqa: Y015

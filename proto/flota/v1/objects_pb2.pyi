@@ -204,6 +204,8 @@ class NodeDescription(_message.Message):
     INSTALLS_PACKAGES_FIELD_NUMBER: _builtins.int
     LISTENERS_FIELD_NUMBER: _builtins.int
     BYPASSED_PORTS_FIELD_NUMBER: _builtins.int
+    CLOSED_PORTS_FIELD_NUMBER: _builtins.int
+    HAS_FIREWALL_EXEMPTIONS_FIELD_NUMBER: _builtins.int
     PROXY_PORTS_FIELD_NUMBER: _builtins.int
     IP_FORWARD_OFF_FIELD_NUMBER: _builtins.int
     HANDED_BACK_FIELD_NUMBER: _builtins.int
@@ -240,6 +242,8 @@ class NodeDescription(_message.Message):
     """Its daemon has a reboot command, and its worker answers NodeReboots."""
     installs_packages: _builtins.bool
     """apt or dpkg is running on the machine."""
+    has_firewall_exemptions: _builtins.bool
+    """The worker has received SessionMessage.firewall_exemptions, so its leader is not of 0.10.0."""
     ip_forward_off: _builtins.bool
     """The sysctl net.ipv4.ip_forward is 0."""
     @_builtins.property
@@ -314,6 +318,10 @@ class NodeDescription(_message.Message):
         """The ports that the machine's own firewalls close, but not once they are published."""
 
     @_builtins.property
+    def closed_ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___BypassedPorts]:
+        """The ports that the machine's own firewalls close, also once they are published."""
+
+    @_builtins.property
     def proxy_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The ports on which the node's reverse proxy answers."""
 
@@ -360,13 +368,15 @@ class NodeDescription(_message.Message):
         installs_packages: _builtins.bool = ...,
         listeners: _abc.Iterable[Global___NodeListener] | None = ...,
         bypassed_ports: _abc.Iterable[Global___BypassedPorts] | None = ...,
+        closed_ports: _abc.Iterable[Global___BypassedPorts] | None = ...,
+        has_firewall_exemptions: _builtins.bool = ...,
         proxy_ports: _abc.Iterable[_builtins.int] | None = ...,
         ip_forward_off: _builtins.bool = ...,
         handed_back: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "bypassed_ports", b"bypassed_ports", "can_reboot", b"can_reboot", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "handed_back", b"handed_back", "hardware_id", b"hardware_id", "hostname", b"hostname", "installs_packages", b"installs_packages", "ip_forward_off", b"ip_forward_off", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "proxy_ports", b"proxy_ports", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "bypassed_ports", b"bypassed_ports", "can_reboot", b"can_reboot", "closed_ports", b"closed_ports", "closed_published_ports", b"closed_published_ports", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "enforces_policy", b"enforces_policy", "engine", b"engine", "handed_back", b"handed_back", "hardware_id", b"hardware_id", "has_firewall_exemptions", b"has_firewall_exemptions", "hostname", b"hostname", "installs_packages", b"installs_packages", "ip_forward_off", b"ip_forward_off", "listeners", b"listeners", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "proxy_ports", b"proxy_ports", "reach", b"reach", "reboot_required", b"reboot_required", "removed_volumes", b"removed_volumes", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "system_reserve_bytes", b"system_reserve_bytes", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -406,7 +416,7 @@ Global___NodeListener: _TypeAlias = NodeListener  # noqa: Y015
 
 @_typing.final
 class BypassedPorts(_message.Message):
-    """A range of ports that a firewall closes for the machine's own programs. Published ports are forwarded past it."""
+    """A range of ports that a firewall closes for the machine's own programs."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -416,6 +426,9 @@ class BypassedPorts(_message.Message):
     LAST_FIELD_NUMBER: _builtins.int
     INTERFACE_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    ADMITS_SOME_FIELD_NUMBER: _builtins.int
+    CONTAINER_FIELD_NUMBER: _builtins.int
     firewall: _builtins.str
     """ufw, firewalld, iptables or nftables."""
     protocol: _types_pb2.PortConfig.Protocol.ValueType
@@ -424,6 +437,12 @@ class BypassedPorts(_message.Message):
     last: _builtins.int
     interface: _builtins.str
     """The interface for which the rules were evaluated; empty if the machine has no route."""
+    place: _builtins.str
+    """Where a rule would open the ports: firewalld's zone, nftables' "FAMILY TABLE CHAIN", or the iptables program."""
+    admits_some: _builtins.bool
+    """A rule may admit clients by their address."""
+    container: _builtins.str
+    """The standalone container of an earlier release that publishes the ports."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first few IPv4 addresses of that interface."""
@@ -437,14 +456,67 @@ class BypassedPorts(_message.Message):
         last: _builtins.int = ...,
         interface: _builtins.str = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
+        place: _builtins.str = ...,
+        admits_some: _builtins.bool = ...,
+        container: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "firewall", b"firewall", "first", b"first", "interface", b"interface", "last", b"last", "protocol", b"protocol"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "admits_some", b"admits_some", "container", b"container", "firewall", b"firewall", "first", b"first", "interface", b"interface", "last", b"last", "place", b"place", "protocol", b"protocol"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BypassedPorts: _TypeAlias = BypassedPorts  # noqa: Y015
+
+@_typing.final
+class FirewallExemptions(_message.Message):
+    """FirewallExemptions lists the ports that were published before 0.11.0. They bypass the nodes' firewalls."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Ports(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PROTOCOL_FIELD_NUMBER: _builtins.int
+        FIRST_FIELD_NUMBER: _builtins.int
+        LAST_FIELD_NUMBER: _builtins.int
+        OWNER_FIELD_NUMBER: _builtins.int
+        protocol: _types_pb2.PortConfig.Protocol.ValueType
+        first: _builtins.int
+        """Both are part of the range."""
+        last: _builtins.int
+        owner: _builtins.str
+        """The stack that publishes them, or the service if it has no stack. Empty for the reverse proxy."""
+        def __init__(
+            self,
+            *,
+            protocol: _types_pb2.PortConfig.Protocol.ValueType = ...,
+            first: _builtins.int = ...,
+            last: _builtins.int = ...,
+            owner: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last", "owner", b"owner", "protocol", b"protocol"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    PORTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedCompositeFieldContainer[Global___FirewallExemptions.Ports]: ...
+    def __init__(
+        self,
+        *,
+        ports: _abc.Iterable[Global___FirewallExemptions.Ports] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ports", b"ports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FirewallExemptions: _TypeAlias = FirewallExemptions  # noqa: Y015
 
 @_typing.final
 class NodeCondition(_message.Message):
@@ -2007,6 +2079,7 @@ class Task(_message.Message):
     FRONT_PORT_LEAD_FIELD_NUMBER: _builtins.int
     LATE_PORTS_FIELD_NUMBER: _builtins.int
     IN_QUORUM_FIELD_NUMBER: _builtins.int
+    OBEYS_FIREWALL_FIELD_NUMBER: _builtins.int
     HOLDS_LEASE_FIELD_NUMBER: _builtins.int
     EXISTING_VOLUMES_FIELD_NUMBER: _builtins.int
     EXPECTED_VOLUMES_FIELD_NUMBER: _builtins.int
@@ -2103,6 +2176,8 @@ class Task(_message.Message):
     """ContainerStatus.front_port_lead of the task that it replaces."""
     in_quorum: _builtins.bool
     """Its service declares a quorum, so it gets longer to open its ports."""
+    obeys_firewall: _builtins.bool
+    """Standalone containers only: the node's firewall decides about its ports. Unset if it was created before 0.11.0."""
     holds_lease: _builtins.bool
     """---- Volumes ----
 
@@ -2368,6 +2443,7 @@ class Task(_message.Message):
         front_port_lead: _builtins.float = ...,
         late_ports: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         in_quorum: _builtins.bool = ...,
+        obeys_firewall: _builtins.bool = ...,
         holds_lease: _builtins.bool = ...,
         existing_volumes: _abc.Iterable[_builtins.str] | None = ...,
         expected_volumes: _abc.Mapping[_builtins.str, _types_pb2.VolumeLineage] | None = ...,
@@ -2391,7 +2467,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "inherited_volumes", b"inherited_volumes", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "obeys_firewall", b"obeys_firewall", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2984,6 +3060,7 @@ class Cluster(_message.Message):
     HAS_NAMED_POOLS_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
+    FIREWALL_EXEMPTIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     subnet_length: _builtins.int
     data_path_port: _builtins.int
@@ -3041,6 +3118,10 @@ class Cluster(_message.Message):
     def recovery(self) -> _recovery_pb2.Recovery:
         """Set in a swarm that `flota recover` has restored."""
 
+    @_builtins.property
+    def firewall_exemptions(self) -> Global___FirewallExemptions:
+        """Unset until a manager of 0.11.0 has led the swarm. Until then, all published ports bypass firewalls."""
+
     def __init__(
         self,
         *,
@@ -3064,10 +3145,11 @@ class Cluster(_message.Message):
         has_named_pools: _builtins.bool = ...,
         sessions: _abc.Mapping[_builtins.str, _sessions_pb2.BrowserSession] | None = ...,
         recovery: _recovery_pb2.Recovery | None = ...,
+        firewall_exemptions: Global___FirewallExemptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "recovery", b"recovery", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["firewall_exemptions", b"firewall_exemptions", "meta", b"meta", "recovery", b"recovery", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "has_named_pools", b"has_named_pools", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "recovery", b"recovery", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "firewall_exemptions", b"firewall_exemptions", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "has_named_pools", b"has_named_pools", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "recovery", b"recovery", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
