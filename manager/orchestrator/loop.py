@@ -162,7 +162,8 @@ class Orchestrator(WatchLoop):
         if decision.wake_at is not None:
             self._timers.set(service_id, decision.wake_at)
         if decision.waits and (service := self._store.services.get(service_id)) is not None:
-            self._waiting[service_id] = {dependency.service for dependency in service.spec.depends_on}
+            dependencies = (dependency.service for dependency in service.spec.depends_on)
+            self._waiting[service_id] = {*dependencies, *service.rerun.data_services}
         if decision.is_paced:
             self._paced.add(service_id)
             for peer in self._peers_of(service_id):

@@ -17,12 +17,13 @@ from flota.manager.orchestrator.model.decisions import Decision, Key, World
 from flota.manager.orchestrator.model.task_version import updated_in_place
 from flota.manager.orchestrator.modes import global_services, jobs, maintenance, one_offs, replicated, runs
 from flota.manager.orchestrator.readiness import task_ports
-from flota.manager.orchestrator.rollout import dependencies, gate
+from flota.manager.orchestrator.rollout import dependencies, gate, reruns
 from flota.manager.orchestrator.supervision.lost_nodes import returned
-from flota.manager.orchestrator.supervision.slots import drop
+from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.store import ReadTables
-from flota.model.task_states import ORCHESTRATED, is_wanted, of_kinds
+from flota.model.task_states import ORCHESTRATED, is_replica, is_wanted, of_kinds
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
+from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import STOP, is_asleep, is_idle, is_job, is_outdated, is_scheduled, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateStatus
@@ -85,19 +86,39 @@ def _shut_down(service: Service, tasks: list[Task], world: World) -> Decision:
 
 def _reconcile(stored: Service, tasks: list[Task], world: World, undecided: frozenset[Key]) -> Decision:
     """Return the writes that move a service towards its spec, as far as nothing holds it."""
-    wait = _wait_of(stored, world.tables)
+    wait, rerun = _wait_of(stored, world.tables), Decision()
+    if stored.HasField("rerun") and not wait.holds_all_tasks:
+        reason = reruns.decide(stored, world, rerun)
+        if rerun.groups:
+            return rerun
+        # A retry runs beside the replicas, which have started after the failure.
+        if reason and not any(is_replica(task) and is_wanted(task) for task in tasks):
+            wait = _Wait(reason, holds_all_tasks=True)
     service = _waiting_for(stored, wait.reason)
     if wait.holds_all_tasks:
         decision = Decision(runs.retire(service, world) if is_scheduled(service) else [])
         if update_status.is_under_way(service):
             service = update_status.without_tasks(service, world.now)
+    elif service.recovered_slots and not service.gate.stage:
+        return _fill_recovered_slots(service, world)
     else:
         decision = _decide_mode(service, replace(world, held=wait.reason, undecided=undecided))
     if service is not stored:
         _write_service(service, decision)
     _amend_tasks(service, tasks, world, decision)
-    decision.waits = bool(wait.reason)
+    decision.waits = bool(wait.reason) or bool(stored.rerun.data_services)
+    if rerun.wake_at is not None:
+        decision.wake(rerun.wake_at)
     return decision
+
+
+def _fill_recovered_slots(service: Service, world: World) -> Decision:
+    """Recreate a recovered service's slots. The mode would fill the lowest ones, which may have other volumes."""
+    changed, running = copy.deepcopy(service), TaskState.TASK_STATE_RUNNING
+    changed.ClearField("recovered_slots")
+    slots = service.recovered_slots[: replicas_of(service)]
+    tasks = [new_slot_task(service, slot, world, running, "the swarm was recovered") for slot in slots]
+    return Decision([Group(service.id, update=[changed], create=[*tasks])])
 
 
 def _decide_mode(service: Service, world: World) -> Decision:

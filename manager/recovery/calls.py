@@ -15,7 +15,7 @@ from flota.manager.homes.states import lineages
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import repository_of
-from flota.manager.recovery import drills, held_services, planning, replacements
+from flota.manager.recovery import drills, held_services, planning, replacements, reruns
 from flota.manager.recovery.placement import name_for, node_for
 from flota.manager.store import Transaction, WatchClosed
 from flota.manager.volumes.backups.calls import BackupCalls
@@ -237,11 +237,13 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
     async def StartRecoveredServices(self, request: StartRecoveredServicesRequest, context: Any) -> Recovery:
         """Start the recovered services. Services whose volume or image is missing stay held."""
         await self._recovery()
-        now, rng, missing = self._operations.clock.now(), self._operations.rng, set(request.missing_images)
-        for id in [service.id for service in self._store.services]:
-            await self._store.update(
-                partial(held_services.release, service_id=id, missing_images=missing, now=now, rng=rng)
-            )
+        now, missing = self._operations.clock.now(), set(request.missing_images)
+        ids = [service.id for service in self._store.services]
+        # Order all reruns first, or a service could start on a job's earlier success.
+        for id in ids:
+            await self._store.update(partial(reruns.order, service_id=id, now=now))
+        for id in ids:
+            await self._store.update(partial(held_services.release, service_id=id, missing_images=missing, now=now))
 
         def start(tx: Transaction, recovery: Recovery) -> None:
             recovery.started = True

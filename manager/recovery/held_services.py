@@ -2,10 +2,10 @@
 
 import copy
 from collections.abc import Collection
-from random import Random
 
-from flota.manager.orchestrator.model.tasks import new_task
+from flota.manager.clock import timestamp
 from flota.manager.recovery.interrupted_runs import inherit_runs
+from flota.manager.recovery.reruns import awaited_volumes
 from flota.manager.store import ReadTables, Transaction
 from flota.model.networks.network_options import is_in_lan
 from flota.specs.recovery import DRILL_HOLD
@@ -15,10 +15,9 @@ from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
 from flota.v1.objects_pb2 import Service
 from flota.v1.recovery_pb2 import LostVolume, Recovery
-from flota.v1.types_pb2 import TaskState
 
 
-def release(tx: Transaction, service_id: str, missing_images: Collection[str], now: float, rng: Random) -> None:
+def release(tx: Transaction, service_id: str, missing_images: Collection[str], now: float) -> None:
     """Let a recovered service start by clearing its `recovery_hold`, or record what it is still waiting for."""
     stored, cluster = tx.services.get(service_id), next(iter(tx.clusters))
     if stored is None or not stored.HasField("recovery_hold"):
@@ -28,12 +27,11 @@ def release(tx: Transaction, service_id: str, missing_images: Collection[str], n
     service.recovery_hold.reason = _awaited(service, cluster.recovery, missing_images, tx)
     if not service.recovery_hold.reason:
         service.ClearField("recovery_hold")
+        if service.HasField("rerun"):
+            service.rerun.since.CopyFrom(timestamp(now))
         inherit_runs(tx, service, cluster.recovery)
         slots = list(stored.recovery_hold.slots)[: 0 if is_idle(service) else replicas_of(service)]
-        # Recreate the original slots. The orchestrator would fill the lowest ones, which may have other volumes.
-        for slot in slots if slots != list(range(1, len(slots) + 1)) else ():
-            running = TaskState.TASK_STATE_RUNNING
-            tx.create(new_task(cluster, service, slot, "", running, now, rng, "the swarm was recovered"))
+        service.recovered_slots[:] = slots if slots != list(range(1, len(slots) + 1)) else ()
     if service != stored:
         tx.update(service)
 
@@ -42,7 +40,7 @@ def _awaited(service: Service, recovery: Recovery, missing_images: Collection[st
     volumes = [one for one in recovery.volumes if service.id in one.service_ids]
     if recovery.drill and (effect := _external_effect(service, volumes, tables)):
         return f"{DRILL_HOLD}: {effect}"
-    for volume in volumes:
+    for volume in (*volumes, *awaited_volumes(service, recovery, tables)):
         if not volume.done:
             return f"the recovery of volume {volume.volume.name}"
     for reference in local_references(service.spec, only_needed=True):

@@ -62,6 +62,9 @@ def choose_sources(tx: Transaction, recovery: Recovery, choices: Mapping[int, Lo
         volume = volume_at(recovery, index)
         volume.problem, volume.automatic, volume.replace = choice.problem, choice.automatic, choice.replace
         volume.holder_id, volume.target = choice.holder_id, choice.target
+        volume.ClearField("taken_at")
+        if choice.HasField("taken_at"):
+            volume.taken_at.CopyFrom(choice.taken_at)
         if (volume.source, volume.snapshot_id) == (choice.source, choice.snapshot_id):
             continue
         services = filter(None, map(tx.services.get, volume.service_ids))

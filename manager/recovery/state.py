@@ -43,7 +43,7 @@ def prepare_state(data: bytes, recovery: Recovery, now: float) -> bytes:
             case "cluster":
                 _prepare_cluster(one.cluster, nodes, recovery, now)
             case "service":
-                _hold(one.service, tasks[one.service.id])
+                _hold(one.service, tasks[one.service.id], recovery.drill)
             case "volume_home":
                 _forget_copies(one.volume_home)
             case "backup_status":
@@ -70,13 +70,19 @@ def _prepare_cluster(cluster: Cluster, nodes: Sequence[Node], recovery: Recovery
     cluster.ClearField("floating_address_successors")
 
 
-def _hold(service: Service, tasks: Sequence[Task]) -> None:
+def _hold(service: Service, tasks: Sequence[Task], is_drill: bool) -> None:
     service.recovery_hold.reason = "the recovery of the swarm"
     service.ClearField("only_copies")
+    if is_drill:
+        service.ClearField("rerun")
+    elif service.HasField("rerun"):
+        # The rerun of an earlier recovery has not succeeded, so it is still owed.
+        service.rerun.task_id = ""
     has_slot_volumes = any(".Task.Slot" in mount.source for mount in service.spec.task.container.mounts)
     if has_slot_volumes and service.spec.HasField("replicated") and not is_job(service):
         wanted = (task for task in tasks if is_replica(task) and task.desired_state <= TaskState.TASK_STATE_RUNNING)
-        service.recovery_hold.slots[:] = sorted({task.slot for task in wanted} or service.recovery_hold.slots)
+        earlier = service.recovery_hold.slots or service.recovered_slots
+        service.recovery_hold.slots[:] = sorted({task.slot for task in wanted} or earlier)
 
 
 def _forget_copies(home: VolumeHome) -> None:

@@ -10,7 +10,7 @@ from flota.cli.recovery.catalog import Catalog, Found, Survivor
 from flota.cli.volumes.backups import described
 from flota.specs.node_names import node_name
 from flota.specs.recovery import are_mounted_together, replacement_of
-from flota.specs.volumes.backup_states import rival
+from flota.specs.volumes.backup_states import rival, without_former
 from flota.specs.volumes.backup_status import has_shrunk
 from flota.specs.volumes.lineage import created_at_of, difference, lineage_of
 from flota.specs.volumes.states import Order, State, compare
@@ -128,6 +128,9 @@ def _choose(volume: LostVolume, found: list[Found], recovery: Recovery, catalog:
     elif renamed := _newer_of_unknown_node(volume, found, recovery, catalog):
         why = f"backup {described(renamed)} is from {renamed.node}, which may be its node under another hostname"
         _refuse(volume, name, why, "ID")
+    elif backup is not None and backup not in (current := without_former([one.snapshot for one in found])):
+        why = f"its backup {described(backup)} was made after a restore had replaced the volume"
+        _refuse(volume, name, why, *(one.id[:8] for one in (*current[-1:], backup)))
     elif found and not in_use:
         why = f"its data was replaced after its newest backup {described(found[-1].snapshot)}"
         _refuse(volume, name, why, *options, "empty")
@@ -242,11 +245,15 @@ def _apply(word: str, volume: LostVolume, found: list[Found], is_one_of_several:
 def _set_source(volume: LostVolume, source: "LostVolume.Source.ValueType") -> None:
     volume.source = source
     volume.problem = volume.target = volume.snapshot_id = volume.holder_id = ""
+    volume.ClearField("taken_at")
+    if source == LostVolume.SOURCE_EMPTY:
+        volume.taken_at.SetInParent()
 
 
 def _use(volume: LostVolume, found: Found) -> None:
     _set_source(volume, LostVolume.SOURCE_BACKUP)
     volume.target, volume.snapshot_id = found.target, found.snapshot.id
+    volume.taken_at.CopyFrom(found.snapshot.time)
 
 
 def _refuse(volume: LostVolume, name: str, why: str, *choices: str) -> None:

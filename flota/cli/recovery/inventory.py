@@ -3,7 +3,7 @@
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
@@ -19,6 +19,7 @@ from flota.specs.volumes.writers import is_on_server, is_only_writer, on_loss
 from flota.v1.backups_pb2 import BackupRepository, BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.recovery_pb2 import LostNode, LostVolume
+from flota.v1.stack_pb2 import Stack
 from flota.v1.store_pb2 import StoreSnapshot
 from flota.v1.types_pb2 import Mount, OnLoss, TaskState, Volume
 
@@ -44,6 +45,7 @@ class State:
     targets: list[BackupTarget]
     statuses: list[BackupStatus]
     secrets: dict[str, bytes]
+    stacks: list[Stack] = field(default_factory=list)
 
     @classmethod
     def parse(cls, data: bytes) -> "State":
@@ -63,6 +65,7 @@ class State:
             kinds["backup_target"],
             kinds["backup_status"],
             {secret.spec.annotations.name: secret.spec.data for secret in kinds["secret"]},
+            kinds["stack"],
         )
 
     def access(self, target: BackupTarget) -> BackupRepository:

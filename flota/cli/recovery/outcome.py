@@ -12,6 +12,8 @@ from flota.client.waiting import are_confirmed
 from flota.client.watch import Selector, View
 from flota.model.task_states import is_terminal
 from flota.specs.recovery import DRILL_HOLD
+from flota.specs.reruns import is_pending, rerun_of
+from flota.specs.rollout.status import FAILURES
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
@@ -33,6 +35,10 @@ _ABOUT_NEXT_BACKUPS = ("backup-failed", "backup-overdue")
 _UNSOLVABLE_IN_DRILLS = ("backup-", "certificate-", "floating-address-", "reboot-")
 
 
+def _is_rerunning(service: Service) -> bool:
+    return is_pending(service) and not is_idle(service) and bool(service.rerun.task_id or not service.waits_for)
+
+
 class Outcome:
     """Tracks whether each recovered service runs. After one service fails, the wait for the others continues."""
 
@@ -43,6 +49,8 @@ class Outcome:
         self.skipped: dict[str, str] = {}
         # Jobs that ended in the lost swarm. Counting them as failures would force the user to repeat or remove them.
         self.ended_jobs: dict[str, str] = {}
+        # Why a rerun has failed. The services that have waited for it start nevertheless.
+        self.failed_reruns: dict[str, str] = {}
         self._recovery, self._stall_timeout = recovery, stall_timeout
         self._waits: dict[str, tuple[Convergence, Stability]] = {}
         self._grace = min(_GRACE, stall_timeout or _GRACE)
@@ -80,7 +88,11 @@ class Outcome:
         for service in view.services.values():
             if service.id not in self._waits:
                 convergence = Convergence(service, old_update=update_mark(service))
-                self._waits[service.id] = convergence, Stability({service.id: convergence}, now, self._stall_timeout)
+                self._begin_wait(convergence, now)
+                if is_pending(service) and not service.HasField("recovery_hold"):
+                    what = "Job" if service.rerun.HasField("job_run") else "The release command of"
+                    when = "when the service starts" if is_idle(service) else "on the restored data"
+                    echo(f"{what} {service.spec.annotations.name} runs again {when}.")
             convergence = self._waits[service.id][0]
             convergence.service, convergence.nodes = service, view.nodes
             if view.is_first:
@@ -90,13 +102,26 @@ class Outcome:
                 wait[0].observe_task(message.object.task, message.kind == StoreAction.KIND_REMOVE)
         # A service that was stable may fail while another one starts.
         self.running.clear()
+        by_name = {service.spec.annotations.name: service for service in view.services.values()}
+        rerunning = {name for name, one in by_name.items() if _is_rerunning(one)}
+        self.failed_reruns = {
+            name: rerun.failure for name, one in by_name.items() if (rerun := rerun_of(one)) and rerun.failure
+        }
         for service in view.services.values():
             if service.spec.annotations.name not in self.failed:
                 convergence = self._waits[service.id][0]
                 convergence.stored = stored_or_evaluated(view.rollouts.get(service.id), convergence, now)
+                if service.waits_for and rerunning - self.failed.keys():
+                    # A migration may take longer than the timeout.
+                    self._begin_wait(convergence, now)
                 self._judge(service, now)
         decided = self.running | self.failed.keys() | self.skipped.keys() | self.ended_jobs.keys()
-        return all(service.spec.annotations.name in decided for service in view.services.values())
+        decided |= {name for name in self.failed_reruns if by_name[name].rerun.HasField("job_run")}
+        return by_name.keys() <= decided
+
+    def _begin_wait(self, convergence: Convergence, now: float) -> None:
+        id = convergence.service.id
+        self._waits[id] = convergence, Stability({id: convergence}, now, self._stall_timeout)
 
     def _judge(self, service: Service, now: float) -> None:
         name, hold = service.spec.annotations.name, service.recovery_hold.reason
@@ -111,6 +136,8 @@ class Outcome:
             or (service.spec.HasField("replicated") and not service.spec.replicated.replicas)
         ):
             self.skipped[name] = ""
+        elif name in self.failed_reruns and service.rerun.HasField("job_run"):
+            return
         elif any(other in self.failed or other in self.ended_jobs for other in dependencies):
             self.failed[name] = f"it waits for {service.waits_for}"
         elif any(self.skipped.get(other) for other in dependencies):
@@ -120,6 +147,9 @@ class Outcome:
             try:
                 is_stable = stability.check(now)
             except Stuck as stuck:
+                if is_pending(service) and service.rerun.HasField("job_run") and convergence.rollout.cause in FAILURES:
+                    # The leader is about to record the failure.
+                    return
                 unfinished = [one for one in convergence.tasks.values() if one.status.state != _COMPLETE]
                 ended = list(filter(is_terminal, unfinished)) if stability.progress[service.id].failure else []
                 is_inherited = is_job(service) and bool(ended) and all(map(self._is_of_lost_swarm, ended))
@@ -127,7 +157,7 @@ class Outcome:
                 reasons[name] = stability.progress[service.id].failure or str(stuck)
                 return
             rollout = convergence.rollout
-            if is_stable:
+            if is_stable and not is_pending(service):
                 self.running.add(name)
             elif rollout.cause == RolloutCause.ROLLOUT_CAUSE_NO_NODE and now >= stability.stalled_since + self._grace:
                 self.failed[name] = rollout.message

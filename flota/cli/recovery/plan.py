@@ -15,7 +15,7 @@ from flota.cli.output.tables import Column, print_rows
 from flota.cli.recovery.backup_selection import full_name, unrestored_storage
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.evidence import failed_tests, plan_recovery
-from flota.cli.recovery.inventory import State
+from flota.cli.recovery.inventory import State, lost_volumes
 from flota.cli.recovery.target_contents import (
     Contents,
     catalog_of,
@@ -23,6 +23,7 @@ from flota.cli.recovery.target_contents import (
     is_in_use,
     read_contents,
     read_targets,
+    read_volumes,
     repository,
 )
 from flota.cli.volumes.backups import described
@@ -32,12 +33,14 @@ from flota.integrations.restic.repository import choose, in_order
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import Backup, read_backup
 from flota.rpc.errors import FlotaError, NotFound
+from flota.specs import reruns
 from flota.specs.constraints import node_fits, parse_all
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
+from flota.specs.volumes.backup_states import is_of_former, without_former
 from flota.specs.volumes.writers import data_binds, is_only_writer
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
-from flota.v1.objects_pb2 import Node, NodeDescription
+from flota.v1.objects_pb2 import Node, NodeDescription, Service
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.types_pb2 import Mount, NodeRole
 
@@ -81,15 +84,15 @@ async def make_plan(
     if not backup_id and len(swarms := {one.cluster_id: one for one in contents.swarm}) > 1:
         newest = "; ".join(f"{described(one)} of swarm {id}" for id, one in swarms.items())
         raise CommandFailed(f"{access.url} has backups of several swarms: choose one with --backup ID: {newest}")
-    backup = choose(contents.swarm, backup_id)
+    backup = choose(contents.swarm if backup_id else without_former(contents.swarm), backup_id)
     file, read = await _fetch(access, backup)
     key = read_unlock_key(unlock_key_file) if read.encrypted else ""
     state = _parse(read, key)
     target, state_target = state.target_name(access, target), ""
-    targets = await read_targets(state.repositories(), {target: contents})
+    targets = await _read_targets(state, access, target, {target: contents})
     places = {one.id: name for name, found in targets.items() for one in found.swarm}
-    known = (one for found in targets.values() for one in found.swarm if one.cluster_id == backup.cluster_id)
-    if not backup_id and places[(latest := in_order(known)[-1]).id] != target:
+    known = in_order(one for found in targets.values() for one in found.swarm if one.cluster_id == backup.cluster_id)
+    if not backup_id and places[(latest := without_former(known)[-1]).id] != target:
         older, backup, state_target = backup, latest, places[latest.id]
         try:
             file, read = await _fetch(state.repositories()[state_target], backup)
@@ -103,14 +106,35 @@ async def make_plan(
                 f"({error}): recover from that target, or decide with --backup {older.id[:8]}"
             ) from None
         kept = {name: found for name, found in targets.items() if name in state.repositories() and not found.failure}
-        targets = await read_targets(state.repositories(), kept)
+        targets = await _read_targets(state, access, target, kept)
     catalog = catalog_of(targets, state.cluster.id)
     recovery = plan_recovery(state, read.header.created_at, catalog, asked, drill)
     recovery.MergeFrom(Recovery(backup_id=backup.id, target=target, state_target=state_target, images=backup.images))
+    recovery.former_origins.extend(sorted({origin for one in known for origin in (one.origin, *one.former_origins)}))
     warnings = [*_gaps(state, recovery, catalog), *failed_tests(state, recovery, catalog)]
+    for name, found in sorted(targets.items()):
+        if found.unlisted:
+            warnings.append(f"at target {name}, only the volumes in the swarm's backup are found: {found.unlisted}")
+    if not backup_id and is_of_former(known[-1], backup):
+        warnings.append(
+            f"the later backup {described(known[-1])} is from the swarm that an earlier recovery has replaced: "
+            f"if that one stayed in use, add --backup {known[-1].id[:8]}"
+        )
     if read.header.stale:
         warnings.append(f"the swarm's backup may lack the newest changes: {read.header.stale}")
     return RecoveryPlan(recovery, backup, file, key, state, targets, catalog, warnings)
+
+
+async def _read_targets(
+    state: State, access: BackupRepository, target: str, known: Mapping[str, Contents]
+) -> dict[str, Contents]:
+    """Read the state's targets, but for those that are `known`. `access` opens `target`."""
+    repositories = state.repositories() | {target: access}
+    expected = {one.volume.name for one in lost_volumes(state, {})} | {one.volume for one in state.statuses} - {""}
+    for name, found in known.items():
+        if found.unlisted:
+            await read_volumes(repositories[name], found, expected - found.volumes.keys())
+    return await read_targets(repositories, known, expected)
 
 
 async def _fetch(access: BackupRepository, backup: BackupSnapshot) -> tuple[bytes, Backup]:
@@ -212,6 +236,22 @@ def possible_survivors(volume: LostVolume, state: State, mapping: Mapping[str, s
     return places
 
 
+def planned_rerun(service: Service, state: State, recovery: Recovery) -> str:
+    """Return what the plan adds about a release command or job that has succeeded after its data was saved, or ""."""
+    services, tasks = state.services.values(), (one for one in state.tasks if one.service_id == service.id)
+    if outdated := reruns.outdated_volumes(service, tasks, services, recovery):
+        why = f"volume {full_name(outdated[0], recovery)} is older than its last success"
+    elif reruns.rerun_of(service) is not None:
+        why = "it has not succeeded since the previous recovery"
+    else:
+        return ""
+    is_job = reruns.is_awaited_job(service, services)
+    if is_job and reruns.is_at_most_once(service, state.stacks):
+        return f"; the job is NOT repeated, because it runs at most once, although {why}"
+    where = "in a real recovery, " if recovery.drill else ""
+    return f"; {where}{'the job' if is_job else 'its release command'} runs again, because {why}"
+
+
 def print_plan(plan: RecoveryPlan, mapping: Mapping[str, str], form: str | None = None) -> None:
     """Print the plan. `mapping` maps the IDs of lost nodes to the hostnames of their replacements."""
     recovery, state = plan.recovery, plan.state
@@ -236,7 +276,8 @@ def print_plan(plan: RecoveryPlan, mapping: Mapping[str, str], form: str | None 
     rows += [("image", name, "from the swarm's backup") for name in image_names(plan.backup)]
     for service in sorted(state.services.values(), key=lambda one: one.spec.annotations.name):
         lacking = [one.volume.name for one in recovery.volumes if service.id in one.service_ids and not one.source]
-        rows.append(("service", service.spec.annotations.name, f"waits for {lacking[0]}" if lacking else "restored"))
+        action = f"waits for {lacking[0]}" if lacking else "restored"
+        rows.append(("service", service.spec.annotations.name, action + planned_rerun(service, state, recovery)))
     fields = ("Kind", "Name", "Action")
     print_rows(
         [Column(one, one.upper()) for one in fields], (dict(zip(fields, row, strict=True)) for row in rows), form

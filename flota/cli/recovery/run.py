@@ -120,10 +120,11 @@ async def _resume(session: Session, request: Request, info: InfoResponse) -> dic
     awaited = steps.node_mapping(recovery, request.nodes, [])
     stored = (await session.recoveries.GetRecoveryTargets(Empty())).targets
     access = request.access or stored[recovery.target]
-    contents = await read_contents(access)
+    expected = {one.volume.name for one in recovery.volumes}
+    contents = await read_contents(access, expected)
     if not any(one.cluster_id == info.cluster_id for one in contents.swarm):
         raise CommandFailed(f"{access.url} has no backup of swarm {info.cluster_id}, which is being recovered")
-    targets = await read_targets(stored, {recovery.target: contents})
+    targets = await read_targets(stored, {recovery.target: contents}, expected)
     catalog = catalog_of(targets, info.cluster_id)
     if recovery.drill and (why := why_outdated(recovery, catalog)):
         raise CommandFailed(f"this drill cannot be continued, because {why}: {_START_OVER}")
@@ -171,7 +172,7 @@ async def _stored(session: Session, info: InfoResponse, request: Request) -> Rec
 async def _warn_of_new_backups(access: BackupRepository, before: Contents, cluster_id: str) -> None:
     """Warn of new backups at the target. The old swarm wrote them, because this swarm's backups are suspended."""
     known = {one.id for one in before.snapshots()}
-    now = await read_contents(access)
+    now = await read_contents(access, before.volumes)
     known |= {one.id for name in before.errors for one in now.volumes.get(name, ())}
     if nodes := sorted({one.node for one in now.snapshots() if one.cluster_id == cluster_id and one.id not in known}):
         text = f"the old swarm is still running: {', '.join(nodes)} wrote to the target during this recovery"
@@ -192,6 +193,9 @@ async def _conclude(
         echo(f"Volume {full_name(volume, recovery)} is not tested: it was not restored from a backup.")
     running = f"{len(outcome.running)} service{'s run' if len(outcome.running) != 1 else ' runs'}"
     failures = failures + [f"service {name}: {why}" for name, why in sorted(outcome.failed.items())]
+    failures += [
+        f"service {name} may not fit the restored data: {why}" for name, why in sorted(outcome.failed_reruns.items())
+    ]
     if failures := failures or await outcome.open_problems(session):
         echo(f"{running}.")
         steps.fail(failures)

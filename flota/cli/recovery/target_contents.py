@@ -3,13 +3,13 @@
 import asyncio
 import copy
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 from flota.cli.output.sizes import listed_size
 from flota.cli.recovery.catalog import Catalog
-from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.access import ResticError, parse_url
 from flota.integrations.restic.listing import volume_names
 from flota.integrations.restic.repository import Repository
 from flota.model.image_references import ImageReference
@@ -28,6 +28,8 @@ class Contents:
     errors: dict[str, str] = field(default_factory=dict)
     # Why nothing can be read from the target.
     failure: str = ""
+    # Why the bucket cannot be listed. `volumes` then has only the repositories that `read_volumes` was asked for.
+    unlisted: str = ""
 
     def snapshots(self) -> Iterator[BackupSnapshot]:
         """Yield all swarm and volume snapshots."""
@@ -72,10 +74,29 @@ def repository(access: BackupRepository, volume: str = "", images: bool = False)
     return Repository(other)
 
 
-async def read_contents(access: BackupRepository) -> Contents:
-    """List the target's snapshots. Raises ResticError if the target or its swarm repository cannot be read."""
-    names = await volume_names(access)
-    found, slots = Contents(await repository(access).snapshots()), asyncio.Semaphore(_MAX_CONCURRENT)
+async def read_contents(access: BackupRepository, expected: Collection[str] = ()) -> Contents:
+    """List the target's snapshots. Raises ResticError if the target or its swarm repository cannot be read.
+
+    If only restic reaches a bucket, the `expected` volumes are read instead of all.
+    """
+    found = Contents([])
+    try:
+        expected = await volume_names(access)
+    except ResticError as error:
+        if parse_url(access.url).kind != "s3":
+            raise
+        found.unlisted = str(error)
+    try:
+        found.swarm = await repository(access).snapshots()
+    except ResticError as error:
+        raise ResticError(f"{found.unlisted}; restic: {error}") if found.unlisted else error from None
+    await read_volumes(access, found, expected)
+    return found
+
+
+async def read_volumes(access: BackupRepository, found: Contents, names: Collection[str]) -> None:
+    """Add the snapshots of these volumes to `found`."""
+    slots = asyncio.Semaphore(_MAX_CONCURRENT)
 
     async def read(name: str) -> None:
         async with slots:
@@ -85,15 +106,16 @@ async def read_contents(access: BackupRepository) -> Contents:
                 found.errors[name] = str(error)
 
     await asyncio.gather(*map(read, names))
-    return found
 
 
-async def read_targets(targets: Mapping[str, BackupRepository], known: Mapping[str, Contents]) -> dict[str, Contents]:
+async def read_targets(
+    targets: Mapping[str, BackupRepository], known: Mapping[str, Contents], expected: Collection[str]
+) -> dict[str, Contents]:
     """Return the contents of the targets by name, without reading those in `known` again."""
 
     async def read(access: BackupRepository) -> Contents:
         try:
-            found = await read_contents(access)
+            found = await read_contents(access, expected)
         except ResticError as error:
             return Contents([], failure=str(error))
         # An empty target counts as unreadable, because an unmounted share looks like an empty directory.

@@ -1,6 +1,7 @@
 """Lists the volumes that have a repository at a target. restic itself can only open a repository whose name is known.
 
-Requests to S3 are ListObjectsV2 calls, signed with AWS Signature Version 4.
+Requests to S3 are ListObjectsV2 calls, signed with AWS Signature Version 4. They follow restic's rules for certificates
+and proxies. A recovery does not depend on them, because the swarm's backup also names the volumes.
 """
 
 import asyncio
@@ -8,13 +9,14 @@ import base64
 import hashlib
 import hmac
 import http.client
+import ipaddress
 import os
 import re
 import ssl
 import urllib.error
 import urllib.request
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from urllib.parse import quote, urlsplit
 from xml.etree import ElementTree
@@ -77,12 +79,33 @@ async def _at_sftp(access: BackupRepository, address: Address) -> list[str]:
     return await listed(f"{address.path}/volumes") if "volumes" in await listed(address.path or "/") else []
 
 
+def tls_context(access: BackupRepository) -> ssl.SSLContext:
+    """Accept the certificates that restic accepts. Python's defaults are stricter, and differ between its versions."""
+    # Go skips the text around certificates, where Python accepts only ASCII.
+    context = ssl.create_default_context(cadata=access.server_keys.encode("ascii", "ignore").decode() or None)
+    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.set_ciphers("DEFAULT:@SECLEVEL=1")
+    return context
+
+
+def _proxies(host: str) -> dict[str, str]:
+    """Return the environment's proxies. Unlike urllib, restic uses none for loopback, or for a subnet in NO_PROXY."""
+    proxies = urllib.request.getproxies_environment()
+    for entry in ("localhost", "127.0.0.0/8", "::1", *proxies.get("no", "").replace(" ", "").split(",")):
+        if entry == host or (entry.startswith("*.") and host.endswith(entry[1:])):
+            return {}
+        with suppress(ValueError):
+            if ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False):
+                return {}
+    return proxies
+
+
 def _at_s3(access: BackupRepository) -> list[str]:
     url = urlsplit(access.url.removeprefix("s3:"))
     bucket, _, below = url.path.strip("/").partition("/")
     prefix = f"{below}/volumes/".lstrip("/")
     keys, query = s3_environment(access.credentials), {"list-type": "2", "delimiter": "/", "prefix": prefix}
-    context = ssl.create_default_context(cadata=access.server_keys or None)
+    context = tls_context(access)
     names: list[str] = []
     while True:
         page = ElementTree.fromstring(
@@ -104,8 +127,10 @@ def s3_request(method: str, url: str, query: Mapping[str, str], keys: dict[str, 
         # A bucket with object lock requires a checksum.
         headers["content-md5"] = base64.b64encode(hashlib.md5(usedforsecurity=False).digest()).decode()
     request = urllib.request.Request(f"{url}?{text}" if text else url, headers=headers, method=method)
+    proxies = urllib.request.ProxyHandler(_proxies(urlsplit(url).hostname or ""))
+    opener = urllib.request.build_opener(proxies, urllib.request.HTTPSHandler(context=context))
     try:
-        with urllib.request.urlopen(request, timeout=_TIMEOUT, context=context) as answer:
+        with opener.open(request, timeout=_TIMEOUT) as answer:
             return bytes(answer.read(_MAX_PAGE))
     except urllib.error.HTTPError as error:
         with error:

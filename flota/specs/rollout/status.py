@@ -46,7 +46,7 @@ _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLET
 _STARTING, _PREPARING = TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_PREPARING
 _REMOVE = TaskState.TASK_STATE_REMOVE
 # Slot causes in order of priority. The service reports the first cause that any slot has.
-_FAILURES = (RolloutCause.ROLLOUT_CAUSE_TASK_FAILED, RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP)
+FAILURES = (RolloutCause.ROLLOUT_CAUSE_TASK_FAILED, RolloutCause.ROLLOUT_CAUSE_CRASH_LOOP)
 _OBSTACLES = (
     RolloutCause.ROLLOUT_CAUSE_UNHEALTHY,
     RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE,
@@ -272,7 +272,7 @@ def _note_wait(
             rollout.message = "no node takes its tasks now; they start when one does"
         return False
     # During an update, the updater handles failed tasks and reports the result itself.
-    causes = _OBSTACLES if updating else () if has_surplus else (*_FAILURES, *_OBSTACLES)
+    causes = _OBSTACLES if updating else () if has_surplus else (*FAILURES, *_OBSTACLES)
     worst = yield from _worst(awaited, causes)
     if service.waits_for:
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_DEPENDENCY, f"waits for {service.waits_for}")
@@ -301,7 +301,7 @@ def _note_slot(rollout: Rollout, service: Service, slot: Slot, nodes: Nodes) -> 
     rollout.phase = slot.phase
     rollout.cause = slot.cause
     rollout.message = describe(service, slot, nodes)
-    if slot.failed is not None and slot.cause in _FAILURES:
+    if slot.failed is not None and slot.cause in FAILURES:
         rollout.failed_task_id = slot.failed.id
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from flota.specs.volumes.history import head, is_forgotten
+from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import State, compare
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.types_pb2 import VolumeHistory
@@ -30,6 +31,25 @@ def outlasts_retention(backup: BackupSnapshot, newest: BackupSnapshot) -> bool:
     state = of_backup(backup)
     order = compare(state, of_backup(newest))
     return order.is_later or not (order.is_contained or is_forgotten(newest.history, head(state.history)))
+
+
+def is_of_former(backup: BackupSnapshot, successor: BackupSnapshot) -> bool:
+    """Whether `backup` was made of a volume or swarm after a restore had replaced it with that of `successor`.
+
+    The machines of a lost swarm make such backups if they boot again after the recovery.
+    """
+    if backup.origin == successor.origin or backup.origin not in successor.former_origins:
+        return False
+    own, newest, *former = (
+        created_at_of(one).ToNanoseconds() for one in (backup.origin, successor.origin, *successor.former_origins)
+    )
+    return backup.time.ToNanoseconds() > min([newest, *(time for time in former if time > own)])
+
+
+def without_former(backups: Sequence[BackupSnapshot]) -> list[BackupSnapshot]:
+    """Return the backups that are not `is_of_former` for any of the others."""
+    successors = {one.origin: one for one in backups}.values()
+    return [one for one in backups if not any(is_of_former(one, other) for other in successors)]
 
 
 def rival(chosen: BackupSnapshot, backups: Sequence[BackupSnapshot], chosen_epoch: int = 0) -> BackupSnapshot | None:

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 
 from flota.manager.operations.gate_status import is_at_barrier
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.task_states import ORCHESTRATED
+from flota.model.task_states import ORCHESTRATED, is_release, is_terminal
 from flota.specs.ownership import STACK
+from flota.specs.reruns import rerun_of
 from flota.specs.rollout.slots import GOALS, Goal, is_met, survey
 from flota.specs.rollout.updates import is_under_way
 from flota.specs.services.replicas import replicas_of
@@ -29,9 +30,11 @@ def unmet_dependencies(service: Service, tables: ReadTables) -> Iterator[tuple[s
     """Yield the name of each dependency that does not meet its condition, and a description of the wait."""
     first = not has_begun(service, tables)
     for dependency in service.spec.depends_on:
-        if service.restored and dependency.condition == Dependency.CONDITION_COMPLETED:
-            continue
         other = tables.services.by_name(dependency.service)
+        if dependency.condition == Dependency.CONDITION_COMPLETED:
+            rerun = rerun_of(other) if other is not None else None
+            if service.restored if rerun is None else rerun.failure:
+                continue
         if other is not None and _is_held_back(other, service, tables):
             continue
         why = _unmet(dependency, tables, first)
@@ -64,7 +67,9 @@ def has_begun(service: Service, tables: ReadTables) -> bool:
     tasks = tasks_of(tables, service.id, ORCHESTRATED)
     if is_job(service):
         return any(task.job_iteration.index == service.job_status.iteration.index for task in tasks)
-    return any(task.desired_state != TaskState.TASK_STATE_REMOVE for task in tasks)
+    # After a recovery, a service has only the release commands that ended on lost nodes.
+    own = (task for task in tasks if not (is_release(task) and is_terminal(task)) or tables.nodes.get(task.node_id))
+    return any(task.desired_state != TaskState.TASK_STATE_REMOVE for task in own)
 
 
 def _unmet(dependency: Dependency, tables: ReadTables, first: bool) -> str:

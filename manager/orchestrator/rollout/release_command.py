@@ -47,20 +47,25 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     if task is not None and task.status.state == _COMPLETE:
         return gate_status.at_step(service, 0, "the release command succeeded", world.now)
     if task is not None:
-        fault = _fault_of(service, task, world, decision)
+        fault = fault_of(service, task, world, decision)
         return fail(service, f"the release command {fault}", task.id, world) if fault else service
     if not has_release_task(service.spec):
         return gate_status.at_step(service, 0, "the release command was removed", world.now)
     if update_status.is_paused(service):
         return service
-    if not all(is_over_for_good(other, world.node(other.node_id)) for other in world.in_slot(service.id, RELEASE_SLOT)):
+    if not is_slot_free(service, world):
         service = gate_status.telling(service, "waits for the previous release command to end", world.now)
         limit = UpdatePlan.of(service).deadline + _timeout(service)
         if is_overdue(service, seconds(service.gate.since), limit, world, decision):
             return fail(service, f"the previous release command has not ended within {duration(limit)}", "", world)
         return service
-    decision.groups.append(Group(service.id, create=[_new_task(service, world)]))
+    decision.groups.append(Group(service.id, create=[new_task(service, world)]))
     return gate_status.telling(service, "the release command runs", world.now)
+
+
+def is_slot_free(service: Service, world: World) -> bool:
+    """Whether no earlier release command of the service may still be running."""
+    return all(is_over_for_good(task, world.node(task.node_id)) for task in world.in_slot(service.id, RELEASE_SLOT))
 
 
 def fail(service: Service, failure: str, task_id: str, world: World, cause: Cause = TASK_FAILED) -> Service:
@@ -75,7 +80,8 @@ def tidy(service: Service, world: World, decision: Decision) -> None:
         if not is_desired_to_run(task):
             continue
         is_awaited = task.gate_attempt == service.gate.attempt and gate_status.is_closed(service)
-        why = "succeeded" if task.status.state == _COMPLETE else _fault_of(service, task, world, decision)
+        is_awaited |= task.id == service.rerun.task_id
+        why = "succeeded" if task.status.state == _COMPLETE else fault_of(service, task, world, decision)
         if not why and not is_awaited and task.status.state < TaskState.TASK_STATE_STARTING:
             why = "is not needed any longer"
         if why:
@@ -90,7 +96,7 @@ def _task_of(service: Service, world: World) -> Task | None:
     )
 
 
-def _fault_of(service: Service, task: Task, world: World, decision: Decision) -> str:
+def fault_of(service: Service, task: Task, world: World, decision: Decision) -> str:
     """Return the reason why the command cannot succeed, or "" while it still can."""
     node = world.node(task.node_id)
     if is_terminal(task) and not task.status.lost:
@@ -114,7 +120,8 @@ def _timeout(service: Service) -> float:
     return release.timeout.ToNanoseconds() / 1e9 if release.HasField("timeout") else TIMEOUT
 
 
-def _new_task(service: Service, world: World) -> Task:
+def new_task(service: Service, world: World) -> Task:
+    """Return the task that runs the release command and the once-per-service steps."""
     task = new_slot_task(service, RELEASE_SLOT, world, _COMPLETE, why="runs the release command", by=UPDATE)
     task.gate_attempt = service.gate.attempt
     # Add the once-per-service `pre_start` steps, and mount the network shares that they may write to.

@@ -26,7 +26,7 @@ from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/recovery.proto\x12\x08\x66lota.v1\x1a\x14\x66lota/v1/types.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc4\x02\n\x08Recovery\x12\x11\n\tbackup_id\x18\x01 \x01(\t\x12\x0e\n\x06target\x18\x02 \x01(\t\x12\r\n\x05\x64rill\x18\x03 \x01(\x08\x12\x0f\n\x07started\x18\x04 \x01(\x08\x12!\n\x05nodes\x18\x05 \x03(\x0b\x32\x12.flota.v1.LostNode\x12%\n\x07volumes\x18\x06 \x03(\x0b\x32\x14.flota.v1.LostVolume\x12%\n\x06images\x18\x07 \x03(\x0b\x32\x15.flota.v1.BackupImage\x12,\n\x08\x62\x65gan_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x66inished_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0cstate_target\x18\n \x01(\t\x12\x0f\n\x07ignored\x18\x0b \x03(\t\"\xcf\x01\n\x08LostNode\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08hostname\x18\x02 \x01(\t\x12.\n\x06labels\x18\x03 \x03(\x0b\x32\x1e.flota.v1.LostNode.LabelsEntry\x12\x16\n\x0ereplacement_id\x18\x04 \x01(\t\x12\x14\n\x0creserved_for\x18\x05 \x01(\t\x12\x18\n\x10\x61waited_hostname\x18\x06 \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x81\x07\n\nLostVolume\x12 \n\x06volume\x18\x01 \x01(\x0b\x32\x10.flota.v1.Volume\x12\x14\n\x0clost_node_id\x18\x02 \x01(\t\x12\x10\n\x08per_node\x18\x03 \x01(\x08\x12\x13\n\x0bservice_ids\x18\x04 \x03(\t\x12\x0f\n\x07targets\x18\x05 \x03(\t\x12\x32\n\x0elast_backup_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12+\n\x06source\x18\x07 \x01(\x0e\x32\x1b.flota.v1.LostVolume.Source\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x0e\n\x06target\x18\t \x01(\t\x12\x13\n\x0bsnapshot_id\x18\n \x01(\t\x12\x0f\n\x07node_id\x18\x0b \x01(\t\x12\x0c\n\x04\x64one\x18\x0c \x01(\x08\x12\x10\n\x08template\x18\r \x01(\t\x12\x0c\n\x04slot\x18\x0e \x01(\x04\x12\x10\n\x08removing\x18\x0f \x01(\t\x12\x11\n\tautomatic\x18\x10 \x01(\x08\x12\x11\n\tholder_id\x18\x11 \x01(\t\x12\x0f\n\x07replace\x18\x12 \x01(\x08\x12(\n\x07lineage\x18\x13 \x01(\x0b\x32\x17.flota.v1.VolumeLineage\x12\x10\n\x08\x63onflict\x18\x14 \x01(\t\x12;\n\x0clast_backups\x18\x15 \x03(\x0b\x32%.flota.v1.LostVolume.LastBackupsEntry\x12/\n\x0brestored_at\x18\x16 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rrestored_from\x18\x17 \x01(\t\x12\x16\n\x0emin_copy_epoch\x18\x18 \x01(\x04\x12\r\n\x05slots\x18\x19 \x03(\t\x12-\n\tsynced_at\x18\x1a \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1aN\n\x10LastBackupsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp:\x02\x38\x01\"}\n\x06Source\x12\x16\n\x12SOURCE_UNSPECIFIED\x10\x00\x12\x11\n\rSOURCE_BACKUP\x10\x01\x12\x10\n\x0cSOURCE_EMPTY\x10\x02\x12\x13\n\x0fSOURCE_EXISTING\x10\x03\x12\x10\n\x0cSOURCE_SHARE\x10\x04\x12\x0f\n\x0bSOURCE_COPY\x10\x05\"5\n\x0b\x42\x61\x63kupImage\x12\x11\n\treference\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"-\n\x0cRecoveryHold\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05slots\x18\x02 \x03(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/recovery.proto\x12\x08\x66lota.v1\x1a\x14\x66lota/v1/types.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xdc\x02\n\x08Recovery\x12\x11\n\tbackup_id\x18\x01 \x01(\t\x12\x0e\n\x06target\x18\x02 \x01(\t\x12\r\n\x05\x64rill\x18\x03 \x01(\x08\x12\x0f\n\x07started\x18\x04 \x01(\x08\x12!\n\x05nodes\x18\x05 \x03(\x0b\x32\x12.flota.v1.LostNode\x12%\n\x07volumes\x18\x06 \x03(\x0b\x32\x14.flota.v1.LostVolume\x12%\n\x06images\x18\x07 \x03(\x0b\x32\x15.flota.v1.BackupImage\x12,\n\x08\x62\x65gan_at\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x66inished_at\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0cstate_target\x18\n \x01(\t\x12\x0f\n\x07ignored\x18\x0b \x03(\t\x12\x16\n\x0e\x66ormer_origins\x18\x0c \x03(\t\"\xcf\x01\n\x08LostNode\x12\n\n\x02id\x18\x01 \x01(\t\x12\x10\n\x08hostname\x18\x02 \x01(\t\x12.\n\x06labels\x18\x03 \x03(\x0b\x32\x1e.flota.v1.LostNode.LabelsEntry\x12\x16\n\x0ereplacement_id\x18\x04 \x01(\t\x12\x14\n\x0creserved_for\x18\x05 \x01(\t\x12\x18\n\x10\x61waited_hostname\x18\x06 \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xaf\x07\n\nLostVolume\x12 \n\x06volume\x18\x01 \x01(\x0b\x32\x10.flota.v1.Volume\x12\x14\n\x0clost_node_id\x18\x02 \x01(\t\x12\x10\n\x08per_node\x18\x03 \x01(\x08\x12\x13\n\x0bservice_ids\x18\x04 \x03(\t\x12\x0f\n\x07targets\x18\x05 \x03(\t\x12\x32\n\x0elast_backup_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12+\n\x06source\x18\x07 \x01(\x0e\x32\x1b.flota.v1.LostVolume.Source\x12\x0f\n\x07problem\x18\x08 \x01(\t\x12\x0e\n\x06target\x18\t \x01(\t\x12\x13\n\x0bsnapshot_id\x18\n \x01(\t\x12\x0f\n\x07node_id\x18\x0b \x01(\t\x12\x0c\n\x04\x64one\x18\x0c \x01(\x08\x12\x10\n\x08template\x18\r \x01(\t\x12\x0c\n\x04slot\x18\x0e \x01(\x04\x12\x10\n\x08removing\x18\x0f \x01(\t\x12\x11\n\tautomatic\x18\x10 \x01(\x08\x12\x11\n\tholder_id\x18\x11 \x01(\t\x12\x0f\n\x07replace\x18\x12 \x01(\x08\x12(\n\x07lineage\x18\x13 \x01(\x0b\x32\x17.flota.v1.VolumeLineage\x12\x10\n\x08\x63onflict\x18\x14 \x01(\t\x12;\n\x0clast_backups\x18\x15 \x03(\x0b\x32%.flota.v1.LostVolume.LastBackupsEntry\x12/\n\x0brestored_at\x18\x16 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rrestored_from\x18\x17 \x01(\t\x12\x16\n\x0emin_copy_epoch\x18\x18 \x01(\x04\x12\r\n\x05slots\x18\x19 \x03(\t\x12-\n\tsynced_at\x18\x1a \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08taken_at\x18\x1b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1aN\n\x10LastBackupsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12)\n\x05value\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp:\x02\x38\x01\"}\n\x06Source\x12\x16\n\x12SOURCE_UNSPECIFIED\x10\x00\x12\x11\n\rSOURCE_BACKUP\x10\x01\x12\x10\n\x0cSOURCE_EMPTY\x10\x02\x12\x13\n\x0fSOURCE_EXISTING\x10\x03\x12\x10\n\x0cSOURCE_SHARE\x10\x04\x12\x0f\n\x0bSOURCE_COPY\x10\x05\"5\n\x0b\x42\x61\x63kupImage\x12\x11\n\treference\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\"\x8d\x01\n\x05Rerun\x12\x14\n\x07job_run\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\rdata_services\x18\x02 \x03(\t\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07task_id\x18\x04 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x05 \x01(\tB\n\n\x08_job_run\"-\n\x0cRecoveryHold\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05slots\x18\x02 \x03(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,19 +38,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOSTVOLUME_LASTBACKUPSENTRY']._loaded_options = None
   _globals['_LOSTVOLUME_LASTBACKUPSENTRY']._serialized_options = b'8\001'
   _globals['_RECOVERY']._serialized_start=93
-  _globals['_RECOVERY']._serialized_end=417
-  _globals['_LOSTNODE']._serialized_start=420
-  _globals['_LOSTNODE']._serialized_end=627
-  _globals['_LOSTNODE_LABELSENTRY']._serialized_start=582
-  _globals['_LOSTNODE_LABELSENTRY']._serialized_end=627
-  _globals['_LOSTVOLUME']._serialized_start=630
-  _globals['_LOSTVOLUME']._serialized_end=1527
-  _globals['_LOSTVOLUME_LASTBACKUPSENTRY']._serialized_start=1322
-  _globals['_LOSTVOLUME_LASTBACKUPSENTRY']._serialized_end=1400
-  _globals['_LOSTVOLUME_SOURCE']._serialized_start=1402
-  _globals['_LOSTVOLUME_SOURCE']._serialized_end=1527
-  _globals['_BACKUPIMAGE']._serialized_start=1529
-  _globals['_BACKUPIMAGE']._serialized_end=1582
-  _globals['_RECOVERYHOLD']._serialized_start=1584
-  _globals['_RECOVERYHOLD']._serialized_end=1629
+  _globals['_RECOVERY']._serialized_end=441
+  _globals['_LOSTNODE']._serialized_start=444
+  _globals['_LOSTNODE']._serialized_end=651
+  _globals['_LOSTNODE_LABELSENTRY']._serialized_start=606
+  _globals['_LOSTNODE_LABELSENTRY']._serialized_end=651
+  _globals['_LOSTVOLUME']._serialized_start=654
+  _globals['_LOSTVOLUME']._serialized_end=1597
+  _globals['_LOSTVOLUME_LASTBACKUPSENTRY']._serialized_start=1392
+  _globals['_LOSTVOLUME_LASTBACKUPSENTRY']._serialized_end=1470
+  _globals['_LOSTVOLUME_SOURCE']._serialized_start=1472
+  _globals['_LOSTVOLUME_SOURCE']._serialized_end=1597
+  _globals['_BACKUPIMAGE']._serialized_start=1599
+  _globals['_BACKUPIMAGE']._serialized_end=1652
+  _globals['_RERUN']._serialized_start=1655
+  _globals['_RERUN']._serialized_end=1796
+  _globals['_RECOVERYHOLD']._serialized_start=1798
+  _globals['_RECOVERYHOLD']._serialized_end=1843
 # @@protoc_insertion_point(module_scope)

@@ -38,6 +38,7 @@ class Recovery(_message.Message):
     FINISHED_AT_FIELD_NUMBER: _builtins.int
     STATE_TARGET_FIELD_NUMBER: _builtins.int
     IGNORED_FIELD_NUMBER: _builtins.int
+    FORMER_ORIGINS_FIELD_NUMBER: _builtins.int
     backup_id: _builtins.str
     """The swarm's backup, and the name of the target that has it."""
     target: _builtins.str
@@ -63,6 +64,10 @@ class Recovery(_message.Message):
     def ignored(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For people: the constraints and reservations that a drill on one machine has dropped."""
 
+    @_builtins.property
+    def former_origins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The origins of the swarm's backups from before this recovery (BackupSnapshot.former_origins). Empty before 0.11.0."""
+
     def __init__(
         self,
         *,
@@ -77,10 +82,11 @@ class Recovery(_message.Message):
         finished_at: _timestamp_pb2.Timestamp | None = ...,
         state_target: _builtins.str = ...,
         ignored: _abc.Iterable[_builtins.str] | None = ...,
+        former_origins: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "finished_at", b"finished_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "began_at", b"began_at", "drill", b"drill", "finished_at", b"finished_at", "ignored", b"ignored", "images", b"images", "nodes", b"nodes", "started", b"started", "state_target", b"state_target", "target", b"target", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "began_at", b"began_at", "drill", b"drill", "finished_at", b"finished_at", "former_origins", b"former_origins", "ignored", b"ignored", "images", b"images", "nodes", b"nodes", "started", b"started", "state_target", b"state_target", "target", b"target", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -228,6 +234,7 @@ class LostVolume(_message.Message):
     MIN_COPY_EPOCH_FIELD_NUMBER: _builtins.int
     SLOTS_FIELD_NUMBER: _builtins.int
     SYNCED_AT_FIELD_NUMBER: _builtins.int
+    TAKEN_AT_FIELD_NUMBER: _builtins.int
     lost_node_id: _builtins.str
     """Empty for a volume that is newer than the swarm's backup."""
     per_node: _builtins.bool
@@ -296,6 +303,10 @@ class LostVolume(_message.Message):
     def synced_at(self) -> _timestamp_pb2.Timestamp:
         """With SOURCE_COPY, once the copy is promoted: when it was last synced."""
 
+    @_builtins.property
+    def taken_at(self) -> _timestamp_pb2.Timestamp:
+        """The time of the chosen backup; zero if a user has chosen to start empty. Unset for other sources."""
+
     def __init__(
         self,
         *,
@@ -325,10 +336,11 @@ class LostVolume(_message.Message):
         min_copy_epoch: _builtins.int = ...,
         slots: _abc.Iterable[_builtins.str] | None = ...,
         synced_at: _timestamp_pb2.Timestamp | None = ...,
+        taken_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["last_backup_at", b"last_backup_at", "lineage", b"lineage", "restored_at", b"restored_at", "synced_at", b"synced_at", "volume", b"volume"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_backup_at", b"last_backup_at", "lineage", b"lineage", "restored_at", b"restored_at", "synced_at", b"synced_at", "taken_at", b"taken_at", "volume", b"volume"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["automatic", b"automatic", "conflict", b"conflict", "done", b"done", "holder_id", b"holder_id", "last_backup_at", b"last_backup_at", "last_backups", b"last_backups", "lineage", b"lineage", "lost_node_id", b"lost_node_id", "min_copy_epoch", b"min_copy_epoch", "node_id", b"node_id", "per_node", b"per_node", "problem", b"problem", "removing", b"removing", "replace", b"replace", "restored_at", b"restored_at", "restored_from", b"restored_from", "service_ids", b"service_ids", "slot", b"slot", "slots", b"slots", "snapshot_id", b"snapshot_id", "source", b"source", "synced_at", b"synced_at", "target", b"target", "targets", b"targets", "template", b"template", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["automatic", b"automatic", "conflict", b"conflict", "done", b"done", "holder_id", b"holder_id", "last_backup_at", b"last_backup_at", "last_backups", b"last_backups", "lineage", b"lineage", "lost_node_id", b"lost_node_id", "min_copy_epoch", b"min_copy_epoch", "node_id", b"node_id", "per_node", b"per_node", "problem", b"problem", "removing", b"removing", "replace", b"replace", "restored_at", b"restored_at", "restored_from", b"restored_from", "service_ids", b"service_ids", "slot", b"slot", "slots", b"slots", "snapshot_id", b"snapshot_id", "source", b"source", "synced_at", b"synced_at", "taken_at", b"taken_at", "target", b"target", "targets", b"targets", "template", b"template", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -358,6 +370,50 @@ class BackupImage(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupImage: _TypeAlias = BackupImage  # noqa: Y015
+
+@_typing.final
+class Rerun(_message.Message):
+    """Rerun repeats a release command or an awaited job, because a recovery has restored data from before its last success.
+    It is removed when the command or job succeeds.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_RUN_FIELD_NUMBER: _builtins.int
+    DATA_SERVICES_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    job_run: _builtins.int
+    """Set for a job, and unset for a release command: the run that this is about (flota/specs/reruns.py)."""
+    task_id: _builtins.str
+    """The task of the release command, once it is created."""
+    failure: _builtins.str
+    """Why the rerun has failed. No service waits for it any longer."""
+    @_builtins.property
+    def data_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the services that have the older data. The rerun waits for them, for a limited time from `since`."""
+
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        job_run: _builtins.int | None = ...,
+        data_services: _abc.Iterable[_builtins.str] | None = ...,
+        since: _timestamp_pb2.Timestamp | None = ...,
+        task_id: _builtins.str = ...,
+        failure: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_job_run", b"_job_run", "job_run", b"job_run", "since", b"since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_job_run", b"_job_run", "data_services", b"data_services", "failure", b"failure", "job_run", b"job_run", "since", b"since", "task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__job_run: _TypeAlias = _typing.Literal["job_run"]  # noqa: Y015
+    _WhichOneofArgType__job_run: _TypeAlias = _typing.Literal["_job_run", b"_job_run"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__job_run) -> _WhichOneofReturnType__job_run | None: ...
+
+Global___Rerun: _TypeAlias = Rerun  # noqa: Y015
 
 @_typing.final
 class RecoveryHold(_message.Message):

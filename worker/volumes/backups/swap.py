@@ -16,7 +16,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeSwap
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import failure_marks, histories, import_records, storage_markers
+from flota.worker.volumes import failure_marks, histories, import_records, origins, storage_markers
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, Volumes, check_name
 
@@ -67,8 +67,9 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
             histories.copy(data, data)
             data.rename(kept)
         failure_marks.move(data.parent, kept.parent)
-        labels = (volumes.get(one.name) or Volume(one.name, "")).labels
-        volumes.write(Volume(one.kept, datetime.now(UTC).isoformat(), labels))
+        volume = volumes.get(one.name) or Volume(one.name, "")
+        volumes.write(Volume(one.kept, datetime.now(UTC).isoformat(), volume.labels))
+        origins.record(restored.parent, volume, origins.recorded(kept.parent, volume))
         # The former data is kept, so the restored data may replace its copies and backups.
         histories.supersede(kept, restored)
         restored.rename(data)

@@ -154,7 +154,7 @@ def test_a_mapped_node_also_replaces_the_lost_node_with_its_hostname():
 async def test_a_backup_that_arrives_during_the_recovery_causes_a_warning(monkeypatch, capsys):
     before = Contents([backup("a", 1, node="m1")])
 
-    async def read_contents(access):
+    async def read_contents(access, expected):
         return Contents(before.swarm, {"data": [backup("b", 2, node="w1"), backup("c", 2, cluster_id="theirs")]})
 
     monkeypatch.setattr(run, "read_contents", read_contents)

@@ -85,14 +85,14 @@ class RecoverySwarm(ControlPlane):
         spec.task.container.mounts.extend(parse_mount(f"target=/{n},{one}") for n, one in enumerate(mounts))
         await self.control.CreateService(CreateServiceRequest(spec=spec), None)
 
-    async def lose(self, backed_up=(), drill=False):
+    async def lose(self, backed_up=(), drill=False, snapshot=SNAPSHOT):
         """Simulate total loss: replace the state with a recovery's initial state, and add the new nodes n1 and n2."""
         data, catalog = b"".join(self.store.snapshot()()), Catalog()
         state = State.parse(data)
         recovery = Recovery(backup_id="1", target="nas", drill=drill, nodes=state.lost_nodes(), began_at={})
         recovery.volumes.extend(lost_volumes(state, dict.fromkeys(backed_up, False)))
         for name in backed_up:
-            catalog.add("nas", name, [SNAPSHOT], "")
+            catalog.add("nas", name, [snapshot], "")
         choose_sources(recovery, catalog, {})
         self.store.restore([prepare_state(data, recovery, self.clock.now())], self.store.index)
         LocalProposer(self.store)
