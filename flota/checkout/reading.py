@@ -20,6 +20,7 @@ from flota.client.registry_auth import credentials_for
 from flota.client.session import Session
 from flota.integrations.git import GitError, Remote, fault_of
 from flota.model.error_reasons import Reason
+from flota.model.go_json import CLIENT_CONFIG, read_json
 from flota.model.text_files import decoded
 from flota.rpc.errors import reason_of
 from flota.specs.findings import Finding
@@ -155,7 +156,7 @@ def _load_accepted(request: ReadCommitRequest, checkout: Checkout, output: Build
 def _keep_logins(config: bytes, home: Path) -> None:
     """Write the registry logins where the client reads them. Other keys are dropped: they can name programs to run."""
     try:
-        logins = {"auths": json.loads(config)["auths"]} if config else {}
+        logins = {"auths": read_json(config, CLIENT_CONFIG)["auths"]} if config else {}
     except (ValueError, KeyError, TypeError):
         raise GitError('the registry secret is no config.json with "auths"') from None
     os.environ["HOME"] = os.environ["DOCKER_CONFIG"] = str(home)

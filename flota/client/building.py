@@ -177,12 +177,13 @@ def _credentials(dockerfile: bytes, options: Options, warn: Callable[[str], None
     """Credentials from `flota login` or `docker login` for the registries of the images that the Dockerfile names."""
     from flota.client.registry_auth import credentials_for
     from flota.model.image_references import ImageReference
+    from flota.model.registry_logins import registry_host
 
     found = {}
     for name in images_used(dockerfile, options):
         # The node refuses invalid names.
         with suppress(ValueError):
-            host = ImageReference.parse(name).host
+            host = registry_host(ImageReference.parse(name).host)
             if host not in found and (auth := credentials_for(name, warn)):
                 found[host] = auth
     return found

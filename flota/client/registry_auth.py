@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -18,17 +18,17 @@ from typing import Any
 from flota.base.processes import blocking_programs
 from flota.client.errors import ClientError
 from flota.client.files import read_file
+from flota.model.go_json import CLIENT_CONFIG, read_json
+from flota.model.registry_logins import encoded, key_of, login_of_entry, login_of_helper, registry_host
 from flota.model.text_files import NOT_TEXT, decoded
 
-_HUB = "https://index.docker.io/v1/"
 _VARIABLE = "DOCKER_AUTH_CONFIG"
-_HUB_HOSTS = ("docker.io", "index.docker.io", "registry-1.docker.io")
 
 
 def registry_of(image: str) -> str:
     """The registry an image comes from: the part before the first slash, if it looks like a host."""
     first, slash, _ = image.partition("/")
-    return first if slash and ("." in first or ":" in first or first == "localhost") else _HUB
+    return key_of(first if slash and ("." in first or ":" in first or first == "localhost") else "")
 
 
 def credentials_for(image: str, warn: Callable[[str], None] | None = None) -> str:
@@ -44,22 +44,12 @@ def credentials_for(image: str, warn: Callable[[str], None] | None = None) -> st
             raise
         _warn_once(warn, f"continuing without a registry login: {error}")
         return ""
-    return encoded(found, registry) if found else ""
+    return encoded(found, registry)
 
 
 @cache
 def _warn_once(warn: Callable[[str], None], text: str) -> None:
     warn(text)
-
-
-def encoded(credentials: dict[str, str], registry: str) -> str:
-    """Encode credentials as Docker's X-Registry-Auth header."""
-    return base64.urlsafe_b64encode(json.dumps(credentials | {"serveraddress": registry}).encode()).decode()
-
-
-def key_of(host: str) -> str:
-    """Return a registry's key in config.json."""
-    return _HUB if host in (*_HUB_HOSTS, "") else host
 
 
 def store(host: str, user: str, password: str) -> bool:
@@ -80,12 +70,20 @@ def erase(host: str) -> bool:
     """Remove credentials; returns whether there were any. Raises ClientError."""
     registry, config = key_of(host), _read()
     auths = _auths(config)
-    known = [key for key in auths if _is_of(key, registry)]
+    known = _keys_of(registry, auths)
     for key in known:
         del auths[key]
     helper = _helper(config, registry)
-    if helper and known:
-        _run_helper(helper, "erase", registry)
+    failures = []
+    servers = _spellings(registry, known) if helper and known else []
+    for server in servers:
+        try:
+            _run_helper(helper, "erase", server)
+        except ClientError as error:
+            failures.append(error)
+    # A helper also fails for a spelling that it does not have.
+    if servers and len(failures) == len(servers):
+        raise failures[0]
     if known:
         _write(config)
     return bool(known)
@@ -95,7 +93,7 @@ def erase(host: str) -> bool:
 def _from_variable(registry: str, text: str, warn: Callable[[str], None] | None) -> dict[str, str]:
     """Return the credentials in `text`, the value of DOCKER_AUTH_CONFIG, which CI systems set. Ignores invalid JSON."""
     try:
-        return _stored(json.loads(text).get("auths") or {}, registry) if text.strip() else {}
+        return _stored(read_json(text, CLIENT_CONFIG).get("auths", {}), registry) if text.strip() else {}
     except (ValueError, AttributeError, TypeError) as error:
         if warn is not None:
             warn(f"{_VARIABLE} is ignored: {error}")
@@ -124,7 +122,7 @@ def _file() -> Path:
 
 def _read() -> dict[str, Any]:
     try:
-        config = json.loads(decoded(read_file(_file())) or "{}")
+        config = read_json(decoded(read_file(_file())) or "{}", CLIENT_CONFIG)
     except FileNotFoundError:
         return {}
     except UnicodeDecodeError:
@@ -155,7 +153,8 @@ def _write(config: dict[str, Any]) -> None:
 
 
 def _helper(config: dict[str, Any], registry: str) -> str:
-    return str(config.get("credHelpers", {}).get(registry) or config.get("credsStore") or "")
+    helpers = config.get("credHelpers", {})
+    return str(next((helpers[key] for key in _keys_of(registry, helpers)), "") or config.get("credsStore", ""))
 
 
 def _run_helper(helper: str, word: str, stdin: str) -> None:
@@ -169,17 +168,7 @@ def _run_helper(helper: str, word: str, stdin: str) -> None:
 
 
 def _stored(auths: dict[str, Any], registry: str) -> dict[str, str]:
-    # Prefer the exact key. Older logins and other tools store a URL.
-    for key in sorted((key for key in auths if _is_of(key, registry)), key=lambda key: key != registry):
-        entry = auths[key] or {}
-        if entry.get("identitytoken"):
-            return {"identitytoken": entry["identitytoken"]}
-        if entry.get("auth"):
-            user, _, password = base64.b64decode(entry["auth"]).decode().partition(":")
-            return {"username": user, "password": password.strip("\0")}
-        if entry.get("username"):
-            return {"username": entry["username"], "password": entry.get("password") or ""}
-    return {}
+    return next(filter(None, (login_of_entry(auths[key]) for key in _keys_of(registry, auths))), {})
 
 
 def _auths(config: dict[str, Any]) -> dict[str, Any]:
@@ -189,31 +178,29 @@ def _auths(config: dict[str, Any]) -> dict[str, Any]:
     return auths
 
 
-def _is_of(key: str, registry: str) -> bool:
-    """Whether a key of `auths` refers to this registry. The key is a host, or a URL of which only the host counts."""
-    return key == registry or _host(key) == _host(registry)
+def _keys_of(registry: str, keys: Iterable[str]) -> list[str]:
+    """Return the keys that name the registry, the exact one first. Older logins and other tools store a URL."""
+    return sorted((key for key in keys if key and registry_host(key) == registry_host(registry)), key=registry.__ne__)
 
 
-def _host(key: str) -> str:
-    host = key.removeprefix("https://").removeprefix("http://").partition("/")[0]
-    return "docker.io" if host in _HUB_HOSTS else host
+def _spellings(registry: str, keys: Iterable[str]) -> list[str]:
+    """Return the names under which a helper may have the registry's login: it compares them as text."""
+    return list(dict.fromkeys([registry, *_keys_of(registry, keys)]))
 
 
 def _from_helper(config: dict[str, Any], registry: str) -> dict[str, str]:
-    """Ask the credential helper that the configuration names (docker-credential-NAME get)."""
+    """Ask the credential helper that the configuration names."""
     helper = _helper(config, registry)
-    if not helper:
-        return {}
+    servers = _spellings(registry, [*_auths(config), *config.get("credHelpers", {})]) if helper else []
+    return next(filter(None, (_ask_helper(helper, server) for server in servers)), {})
+
+
+def _ask_helper(helper: str, server: str) -> dict[str, str]:
+    program = f"docker-credential-{helper}"
     try:
-        done = blocking_programs.run([f"docker-credential-{helper}", "get"], input=registry, timeout=30)
+        done = blocking_programs.run([program, "get"], input=server, timeout=30)
+        return {} if done.code else login_of_helper(done.output)
     except OSError as error:
-        raise ClientError(f"credential helper docker-credential-{helper}: {error}") from None
-    if done.code:
-        return {}
-    try:
-        answer = json.loads(done.output)
+        raise ClientError(f"credential helper {program}: {error}") from None
     except ValueError:
-        raise ClientError(f"credential helper docker-credential-{helper}: its answer is not JSON") from None
-    if answer.get("Username") == "<token>":
-        return {"identitytoken": answer["Secret"]}
-    return {"username": answer.get("Username", ""), "password": answer.get("Secret", "")}
+        raise ClientError(f"credential helper {program}: its answer is not JSON") from None

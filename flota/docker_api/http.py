@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from importlib.metadata import version
 from typing import Any
 from urllib.parse import parse_qsl
@@ -16,6 +16,7 @@ from flota.docker_api.api_versions import NEWEST
 from flota.docker_api.backend import Backend
 from flota.docker_api.filters import Filters
 from flota.docker_api.translation.fields import Fields, parse_json
+from flota.model.registry_logins import encoded, header_entry, without_empty_login
 from flota.rpc.errors import InvalidArgument
 
 HEADERS = {
@@ -128,13 +129,12 @@ class Call:
 
     def registry_auth(self) -> str:
         """X-Registry-Auth; empty when it carries no credentials."""
-        text = self.request.headers.get("X-Registry-Auth", "")
-        try:
-            given = parse_json(base64.b64decode(text.translate(str.maketrans("-_", "+/")) + "=="))
-        except ValueError:
-            # Pass a malformed value on: the code that uses the credentials reports the error.
-            return text
-        return text if isinstance(given, dict) and any(given.values()) else ""
+        text = without_empty_login(self.request.headers.get("X-Registry-Auth", ""))
+        with suppress(ValueError):
+            # Nodes of 0.10.0 read only keys in lower case.
+            if (entry := header_entry(text)) != header_entry(text, shape=None):
+                return encoded(entry)
+        return text
 
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]

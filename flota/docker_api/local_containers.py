@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -18,6 +17,7 @@ from flota.docker_api.translation import container
 from flota.docker_api.translation.container import Local
 from flota.docker_api.translation.host_config import with_image
 from flota.docker_api.translation.machine import is_manager
+from flota.model.go_json import IMAGE_CONFIG, read_json
 from flota.model.image_references import ImageReference
 from flota.model.networks.network_options import HOST, NONE, PREDEFINED
 from flota.model.task_states import task_name
@@ -127,7 +127,7 @@ async def image_of(call: Call, local: Local) -> dict[str, Any]:
 async def image_configuration(call: Call, image_id: str) -> dict[str, Any]:
     """Return an image's full configuration; empty if the image was removed."""
     found = await _image(call, image_id)
-    return json.loads(found.configuration) if found is not None else {}
+    return read_json(found.configuration, IMAGE_CONFIG) if found is not None else {}
 
 
 async def image_id(call: Call, name: str) -> str:

@@ -3,6 +3,7 @@
 from flota.manager.access.permissions import is_admin, stack_of
 from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
+from flota.model.registry_logins import without_empty_login
 from flota.rpc.auth.callers import Caller
 from flota.specs.findings import Finding
 from flota.specs.rules.images import same_registry
@@ -16,7 +17,7 @@ def login_for(spec: ServiceSpec, before: ServiceSpec | None) -> str:
     login.
     """
     container = spec.task.container
-    return container.registry_auth or stored_login(container.image, before)
+    return without_empty_login(container.registry_auth) or stored_login(container.image, before)
 
 
 def stored_login(image: str, stored: ServiceSpec | None) -> str:
@@ -39,7 +40,7 @@ def keep_admins_login(tx: Transaction, caller: Caller, spec: ServiceSpec, before
 
 def ignored_login(asked: ServiceSpec, stored: ServiceSpec) -> list[Finding]:
     """Return a finding if `keep_admins_login` has dropped the login in `asked`. `stored` is the update's result."""
-    if asked.task.container.registry_auth in ("", stored.task.container.registry_auth):
+    if without_empty_login(asked.task.container.registry_auth) in ("", stored.task.container.registry_auth):
         return []
     return [Finding("it keeps its registry login: it has host access, so only an admin can give it another")]
 

@@ -80,7 +80,7 @@ LAYERS = {
         task_lifecycle network dns_standby
     """.split(),  # noqa: SIM905
     "flota.worker": """
-        files labels metrics engine_events agent logs images.json_documents images.config
+        files labels metrics engine_events agent logs images.config
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
         runtime.network_shares runtime.user_namespace
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 
+from flota.model.registry_logins import registry_host
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, BuildQuestion
 
@@ -48,7 +49,7 @@ class Client:
 
     async def credentials(self, registry: str) -> str:
         """Return a registry's credentials in X-Registry-Auth format; empty if there are none."""
-        given = self.options.registry_auths.get(registry)
+        given = self.options.registry_auths.get(registry_host(registry))
         return given or (await self._ask(BuildQuestion.KIND_CREDENTIALS, registry) or b"").decode()
 
     async def _ask(self, kind: "BuildQuestion.Kind.ValueType", name: str) -> bytes | None:

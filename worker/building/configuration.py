@@ -11,11 +11,11 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
+from flota.model.go_json import IMAGE_CONFIG, read_json
 from flota.specs.dockerfile import words
 from flota.specs.dockerfile.parser import Instruction, json_list, pairs
 from flota.specs.syntax.units import parse_duration
 from flota.worker.images.build_steps import Snapshot
-from flota.worker.images.json_documents import from_json
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.runtime.container import signal_number
 
@@ -69,7 +69,7 @@ class Draft:
     @classmethod
     def of(cls, snapshot: Snapshot, configuration: bytes) -> "Draft":
         """Return the draft for `FROM` an image."""
-        document = from_json(configuration)
+        document = read_json(configuration, IMAGE_CONFIG)
         config = {key: value for key, value in (document.get("config") or {}).items() if value is not None}
         for key in ("Shell", "OnBuild"):
             if not isinstance(found := config.get(key, []), list) or not all(isinstance(one, str) for one in found):

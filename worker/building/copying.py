@@ -8,6 +8,7 @@ import os
 import posixpath
 import stat
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
 
@@ -38,6 +39,15 @@ def owner_in(root: Path, wanted: str) -> Owner | None:
     except users.UnknownAccount as error:
         raise ValueError(str(error)) from None
     return account.uid, account.gid
+
+
+def workdir_owner(root: Path, wanted: str) -> Owner | None:
+    """Like `owner_in`, but as in Docker, a user that does not exist yet is root, and such a group is left out."""
+    user, _, group = wanted.partition(":")
+    for known in (wanted, user, f"0:{group}"):
+        with suppress(ValueError):
+            return owner_in(root, known)
+    return 0, 0
 
 
 def make_directories(root: Path, name: str, owner: Owner | None, mode: int = 0o755, time: int | None = None) -> Path:

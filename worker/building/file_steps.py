@@ -10,7 +10,7 @@ from flota.specs.dockerfile.modes import parse_mode
 from flota.specs.dockerfile.parser import Instruction, heredoc_of
 from flota.worker.building import remote, sources
 from flota.worker.building.configuration import Draft
-from flota.worker.building.copying import Copier, copy_parents, make_directories, owner_in
+from flota.worker.building.copying import Copier, copy_parents, make_directories, owner_in, workdir_owner
 from flota.worker.building.sources import Source, absolute
 from flota.worker.building.steps import Build, Origins
 from flota.worker.runtime.workspace import Tree, Workspace
@@ -43,7 +43,8 @@ async def workdir(build: Build, draft: Draft, one: Instruction) -> None:
         if path != "/" and not await build.cached(draft, key):
             async with build.workspace() as space:
                 root = await space.writable(Tree(draft.snapshot.directories))
-                await in_thread(lambda: make_directories(root, path, owner_in(root, draft.user), time=build.epoch))
+                owner = await in_thread(workdir_owner, root, draft.user)
+                await in_thread(lambda: make_directories(root, path, owner, time=build.epoch))
                 await build.commit(draft, [key], space.upper)
     draft.record(f"WORKDIR {path}", layer=path != "/")
 

@@ -10,14 +10,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from flota.model.go_json import MANIFEST, SAVED_IMAGES, read_json
 from flota.model.image_references import ImageReference
 from flota.worker.images.compression import Readable
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.contents import Contents
-from flota.worker.images.errors import BadImage
+from flota.worker.images.errors import BadImage, WrongPlatform
 from flota.worker.images.incoming_layer import ArrivingLayer
 from flota.worker.images.index import Provenance
-from flota.worker.images.json_documents import from_json
 from flota.worker.images.platforms import MachinePlatform
 
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
@@ -61,8 +61,8 @@ def digest_of(data: bytes) -> str:
 
 def read(contents: Contents, platform: MachinePlatform) -> list[FoundImage]:
     """Return all images in the archive for this platform. Raises BadImage."""
-    saved = _document(contents, "manifest.json")
-    index = _document(contents, "index.json")
+    saved = _document(contents, "manifest.json", SAVED_IMAGES)
+    index = _document(contents, "index.json", MANIFEST)
     if index is None and saved is None:
         raise BadImage("no image in it: neither index.json (OCI layout) nor manifest.json (docker save)")
     found = _Layout(contents, platform).images(index) if index is not None else []
@@ -94,7 +94,7 @@ class Manifest:
     @property
     def config(self) -> str:
         """The digest of the configuration."""
-        if "config" not in self._document or "layers" not in self._document:
+        if "config" not in self._document:
             kind = self._document.get("mediaType") or "no config and layers in it"
             raise BadImage(f"manifest {self.digest} is of an unknown kind: {kind}")
         return descriptor_digest(self._document["config"])
@@ -164,7 +164,7 @@ def choose(descriptors: Sequence[Mapping[str, Any]], platform: MachinePlatform, 
         return descriptors[0]
     if best is None:
         available = sorted({_platform_name(one) for one in descriptors})
-        raise BadImage(f"{name} is not for this machine ({platform}) but for {', '.join(available) or 'none'}")
+        raise WrongPlatform(f"{name} is not for this machine ({platform}) but for {', '.join(available) or 'none'}")
     return best[1]
 
 
@@ -289,7 +289,7 @@ def _descriptors(document: Any, where: str) -> list[Mapping[str, Any]]:
 
 
 def _list(document: Any, key: str, where: str) -> list[Any]:
-    found = document.get(key) if isinstance(document, dict) else None
+    found = document.get(key, []) if isinstance(document, dict) else None
     if not isinstance(found, list):
         raise BadImage(f"{where} has no list of {key}")
     return found
@@ -306,19 +306,19 @@ def _blob_name(digest: str) -> str:
     return f"blobs/{digest.replace(':', '/')}"
 
 
-def _document(contents: Contents, name: str) -> Any:
+def _document(contents: Contents, name: str, shape: Any) -> Any:
     data = _file(contents, name)
     if data is None:
         return None
     try:
-        return from_json(data)
+        return read_json(data, shape)
     except ValueError as error:
         raise BadImage(f"{name} is no JSON: {error}") from None
 
 
 def _parse(data: bytes, what: str) -> dict[str, Any]:
     try:
-        document = from_json(data)
+        document = read_json(data, MANIFEST)
     except ValueError:
         document = None
     if not isinstance(document, dict):

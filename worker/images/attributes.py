@@ -7,6 +7,8 @@ import stat
 
 # The node's own programs rely on trusted.* attributes, and overlayfs also keeps state in user.overlay.*.
 _RESERVED = ("trusted.", "user.overlay.")
+# Free bytes with which any extended attribute fits on the disk. The kernel allows 64 KiB for one.
+_ROOM_FOR_XATTR = 1 << 20
 
 
 def chown(place: str | int, uid: int, gid: int) -> None:
@@ -35,9 +37,18 @@ def set_xattr(place: str | int, name: str, value: bytes) -> None:
         else:
             os.setxattr(place, name, value, follow_symlinks=False)
     except OSError as error:
+        # ext4 and btrfs also answer ENOSPC if a file's attributes exceed one block. Removing images would not help.
+        if error.errno == errno.ENOSPC and _has_room(place):
+            reason = f"the extended attribute {name!r} ({len(value)} bytes) is too large for this node's file system"
+            raise OSError(errno.E2BIG, reason) from None
         # An unsupported namespace, or a user.* attribute on something other than a file or directory.
         if error.errno != errno.EOPNOTSUPP and not (error.errno == errno.EPERM and name.startswith("user.")):
             raise
+
+
+def _has_room(place: str | int) -> bool:
+    disk = os.statvfs(place if isinstance(place, int) else os.path.dirname(place) or ".")
+    return disk.f_bavail * disk.f_frsize >= _ROOM_FOR_XATTR
 
 
 def copy_attributes(source: int, target: str | int) -> int:

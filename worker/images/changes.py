@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from typing import Any
 
+from flota.model.go_json import read_json
 from flota.rpc.errors import InvalidArgument
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import parse_duration
-from flota.worker.images.json_documents import from_json
 from flota.worker.runtime.container import signal_number
 
 _SHELL = ["/bin/sh", "-c"]
@@ -163,7 +163,7 @@ def _json_list(text: str) -> list[str] | None:
     if not text.startswith("["):
         return None
     try:
-        found = from_json(text)
+        found = read_json(text)
     except ValueError:
         return None
     return found if isinstance(found, list) and all(isinstance(one, str) for one in found) else None

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, BinaryIO, NoReturn
 
+from flota.model.go_json import CONTAINER_CONFIG, IMAGE_CONFIG, read_json
 from flota.rpc.errors import Internal, InvalidArgument
 from flota.worker.images import changes
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.contents import Extent
 from flota.worker.images.importing import digest_of_tar, name_of
-from flota.worker.images.json_documents import from_json
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Commit:
         """`configuration` is the base image's configuration. Raises InvalidArgument."""
         self._options = options
         self._names = (name_of(options.reference),) if options.reference else ()
-        self._document: dict[str, Any] = from_json(configuration)
+        self._document: dict[str, Any] = read_json(configuration, IMAGE_CONFIG)
         self._parent = f"sha256:{hashlib.sha256(configuration).hexdigest()}"
         config = _object(options.config) if options.config else self._document.get("config") or {}
         self._config = changes.apply(options.changes, config)
@@ -69,7 +69,7 @@ def _missing() -> NoReturn:
 
 def _object(text: bytes) -> dict[str, Any]:
     try:
-        found = from_json(text)
+        found = read_json(text, CONTAINER_CONFIG)
     except ValueError as error:
         raise InvalidArgument(f"invalid config: {error}") from None
     if not isinstance(found, dict):

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.model.go_json import IMAGE_CONFIG, read_json
 from flota.specs.container_settings import command_words, entrypoint_words, volume_paths
 from flota.v1.types_pb2 import HealthConfig
-from flota.worker.images.json_documents import from_json
 
 
 @dataclass(frozen=True)
@@ -31,9 +31,9 @@ class ImageConfig:
     diff_ids: tuple[str, ...] = ()
 
     @classmethod
-    def parse(cls, data: bytes) -> ImageConfig:
+    def parse(cls, data: bytes, shape: Any = IMAGE_CONFIG) -> ImageConfig:
         """Parse an image's configuration, which is untrusted JSON. Raises ValueError."""
-        document = _object(from_json(data), "the document")
+        document = _object(read_json(data, shape), "the document")
         runs = _object(document.get("config"), "config")
         return cls(
             architecture=_text(document, "architecture"),

@@ -28,6 +28,10 @@ class BadImage(InvalidArgument):
     """The data is not an image that can be stored. The message is for users."""
 
 
+class WrongPlatform(BadImage):
+    """An index has no image that this machine can run. The message is for users."""
+
+
 class BadLayer(Exception):
     """A layer cannot be unpacked; becomes a BadImage. The message is for users and names the entry."""
 

@@ -134,7 +134,11 @@ class IndexStore:
                 _log.warning("removing an image that was damaged when the machine crashed", image=image_id)
                 gone.add(image_id)
             else:
-                self.configs[image_id] = ImageConfig.parse(configuration)
+                try:
+                    self.configs[image_id] = ImageConfig.parse(configuration)
+                except ValueError:
+                    # Releases before 0.11.0 ignored a key in another case, and so stored images with any value there.
+                    self.configs[image_id] = ImageConfig.parse(configuration, shape=None)
         kept = index.without(gone, (key for key, step in index.steps.items() if step.layer in lost))
         verified = [chain_id for chain_id, layer in kept.layers.items() if layer.failed_sync != boot]
         kept = kept.with_failed_sync(verified, "")

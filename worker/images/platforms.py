@@ -2,8 +2,9 @@
 
 import os
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any
 
 from flota.model.platforms import ALSO, normal_architecture
@@ -22,6 +23,12 @@ _ARCHITECTURES = {
 _USUAL_VARIANTS = {"arm64": "v8", "arm": "v7", "amd64": "v1"}
 # Larger than any variant's level.
 _OWN_FIRST = 100
+# The flags of /proc/cpuinfo that each of the levels v2, v3 and v4 adds (x86-64 psABI, "Micro-Architecture Levels").
+_AMD64_LEVELS = (
+    "cx16 lahf_lm popcnt pni sse4_1 sse4_2 ssse3",
+    "avx avx2 bmi1 bmi2 f16c fma abm movbe xsave",
+    "avx512f avx512bw avx512cd avx512dq avx512vl",
+)
 
 
 @dataclass(frozen=True)
@@ -31,12 +38,15 @@ class MachinePlatform:
     os: str
     architecture: str
     variant: str = ""
+    # The processor's level of amd64, up to which it runs images above `variant`.
+    cpu_level: int = 0
 
     @classmethod
     def here(cls) -> "MachinePlatform":
         """This machine's platform."""
         machine = os.uname().machine
-        return cls("linux", *_ARCHITECTURES.get(machine, (machine, "")))
+        architecture, variant = _ARCHITECTURES.get(machine, (machine, ""))
+        return cls("linux", architecture, variant, _own_amd64_level() if architecture == "amd64" else 0)
 
     @classmethod
     def parse(cls, text: str) -> "MachinePlatform":
@@ -47,8 +57,9 @@ class MachinePlatform:
         if not re.fullmatch(r"[a-z0-9_]+(/[a-z0-9_]+){0,2}", text.lower()):
             raise InvalidArgument.of("platform", text, "OS[/ARCHITECTURE[/VARIANT]] is needed, such as linux/arm64")
         architecture = normal_architecture(architecture) or here.architecture
-        usual = here.variant if architecture == here.architecture else _USUAL_VARIANTS.get(architecture, "")
-        return cls(os_name, architecture, variant or usual)
+        if architecture == here.architecture and not variant:
+            return replace(here, os=os_name)
+        return cls(os_name, architecture, variant or _USUAL_VARIANTS.get(architecture, ""))
 
     def runs(self, os_name: str, architecture: str) -> bool:
         """Whether an image for this OS and architecture runs here. An image without an architecture always does."""
@@ -68,10 +79,23 @@ class MachinePlatform:
         highest = _level(self.variant or usual)
         if architecture == "386":
             # 386 has no variants.
-            highest = level
+            highest = level = 0
         if level > highest:
-            return None
+            # The lowest level comes first, because nodes with other processors may copy the image.
+            return -level if is_own and level <= self.cpu_level else None
         return level if is_own else level - _OWN_FIRST
+
+
+def amd64_level(flags: Collection[str]) -> int:
+    """Return the highest level of amd64 that a processor with these flags has."""
+    missing = (level for level, added in enumerate(_AMD64_LEVELS, 1) if not set(added.split()).issubset(flags))
+    return next(missing, len(_AMD64_LEVELS) + 1)
+
+
+@cache
+def _own_amd64_level() -> int:
+    with open("/proc/cpuinfo") as lines:
+        return amd64_level(next((line for line in lines if line.startswith("flags")), "").split())
 
 
 def _level(variant: str) -> int:

@@ -16,6 +16,7 @@ import structlog
 
 from flota.model.command_lines import shell_words
 from flota.model.image_references import ImageReference
+from flota.model.registry_logins import HUB
 from flota.rpc.errors import FlotaError, ResourceExhausted
 from flota.specs.image_ownership import BUILT_FOR
 from flota.v1.local_pb2 import ResolveImageResponse
@@ -26,7 +27,6 @@ from flota.worker.images.peer_transfer.serving import unregistered_tags
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.reachability import Reachability
 from flota.worker.images.registry.client import Registries
-from flota.worker.images.registry.configuration import HUB
 from flota.worker.images.resolving import current_digest, current_id, resolve, resolved
 from flota.worker.images.saving import CONFIG
 from flota.worker.images.sources import REGISTRY_LIMIT, Sources
@@ -191,7 +191,7 @@ class PullPolicy:
     async def _resolve_there(self, name: ImageReference, auth: str) -> ResolveImageResponse:
         # Some tags are polled repeatedly, so check the digest with HEAD, which does not count against rate limits.
         known = self._resolved.pop(name, None)
-        if known is None or known.digest != await current_digest(self._registries, name, auth):
+        if known is None or known.digest != await current_digest(self._registries, name, auth, is_lookup=True):
             known = await resolve(self._registries, name, auth)
         if not name.digest:
             self._resolved[name] = known

@@ -23,10 +23,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from flota.base.background import TaskGroup, to_the_end
+from flota.model import go_json
 from flota.model.image_references import ImageReference
 from flota.worker.images.archives import digest_of
 from flota.worker.images.index import Index, LayerRecord
-from flota.worker.images.json_documents import from_json
 from flota.worker.images.progress import Progress, Report, Transfer
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.saving import CONFIG, MANIFEST, Images, SavedImage
@@ -234,7 +234,7 @@ def stored_layers(image: SavedImage, host: str, origins: Sequence[Origin]) -> di
     found: dict[str, dict[str, _Stored]] = {}
     for origin in sorted(origins, key=lambda one: one.id != image.id):
         paths = frozenset(path for at, _, path in (one.partition("/") for one in origin.repositories) if at == host)
-        described = from_json(origin.manifest).get("layers", [])
+        described = go_json.read_json(origin.manifest, go_json.MANIFEST).get("layers", [])
         if len(described) != len(origin.diff_ids):
             continue
         for diff_id, one in zip(origin.diff_ids, described, strict=True):
@@ -249,7 +249,7 @@ def stored_layers(image: SavedImage, host: str, origins: Sequence[Origin]) -> di
 def _manifest(image: SavedImage, stored: Sequence[_Stored], origins: Sequence[Origin]) -> tuple[str, bytes]:
     """Return the media type and manifest to push. Uses the original manifest if the registry has its layers."""
     for origin in origins:
-        document = from_json(origin.manifest)
+        document = go_json.read_json(origin.manifest, go_json.MANIFEST)
         digests = [one["digest"] for one in document.get("layers", [])]
         if origin.id == image.id and digests == [one.digest for one in stored]:
             return document.get("mediaType") or MANIFEST, origin.manifest

@@ -4,12 +4,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from flota.model.go_json import IMAGE_CONFIG, MANIFEST, read_json
 from flota.model.image_references import ImageReference
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.types_pb2 import Platform
 from flota.worker.images.archives import DEEPEST, Manifest, choose, descriptor_digest, digest_of, is_open_index
 from flota.worker.images.errors import BadImage
-from flota.worker.images.json_documents import from_json
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.saving import CONFIG
@@ -29,7 +29,7 @@ _Entry = tuple[Mapping[str, Any], list[Manifest]]
 
 async def resolve(registries: Registries, name: ImageReference, auth: str) -> ResolveImageResponse:
     """Ask the registry. Raises ImageNotFound, BadImage, InvalidArgument (auth), PullRefused, RegistryUnavailable."""
-    async with registries.repository(name, auth) as repository:
+    async with registries.repository(name, auth, is_lookup=True) as repository:
         manifest = await _checked(repository, name)
         data = manifest.data
         if manifest.is_index:
@@ -39,19 +39,19 @@ async def resolve(registries: Registries, name: ImageReference, auth: str) -> Re
             if digest_of(configuration) != manifest.config:
                 raise BadImage(f"{name.familiar} is damaged: its configuration's digest is {digest_of(configuration)}")
             platforms = _platforms([_document(configuration, name)])
-    kind = from_json(data).get("mediaType") or (_INDEX if manifest.is_index else _MANIFEST)
+    kind = read_json(data, MANIFEST).get("mediaType") or (_INDEX if manifest.is_index else _MANIFEST)
     return ResolveImageResponse(digest=manifest.digest, media_type=kind, size_bytes=len(data), platforms=platforms)
 
 
-async def current_digest(registries: Registries, name: ImageReference, auth: str) -> str:
+async def current_digest(registries: Registries, name: ImageReference, auth: str, *, is_lookup: bool = False) -> str:
     """The digest that a tag has at the registry. Raises like `resolve`."""
-    async with registries.repository(name, auth) as repository:
+    async with registries.repository(name, auth, is_lookup=is_lookup) as repository:
         return await repository.digest(name)
 
 
 async def current_id(registries: Registries, name: ImageReference, auth: str, platform: MachinePlatform) -> str:
     """Return the ID of the registry's image for `platform`; empty if the tag has none. Raises like `resolve`."""
-    async with registries.repository(name, auth) as repository:
+    async with registries.repository(name, auth, is_lookup=True) as repository:
         try:
             return (await manifests_of(repository, name, platform))[-1].config
         except BadImage:
@@ -105,13 +105,13 @@ async def _checked(repository: "Repository", name: ImageReference) -> Manifest:
 
 def resolved(image_id: str, configuration: bytes) -> ResolveImageResponse:
     """Return the equivalent of `resolve`'s result for a local image that no registry has."""
-    platforms = _platforms([from_json(configuration)])
+    platforms = _platforms([read_json(configuration, IMAGE_CONFIG)])
     return ResolveImageResponse(digest=image_id, media_type=CONFIG, size_bytes=len(configuration), platforms=platforms)
 
 
 def _document(data: bytes, name: ImageReference) -> Any:
     try:
-        return from_json(data)
+        return read_json(data, IMAGE_CONFIG)
     except ValueError:
         raise BadImage(f"{name.familiar} is damaged: its configuration is no JSON") from None
 

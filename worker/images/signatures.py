@@ -10,13 +10,13 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from flota.model.go_json import MANIFEST, read_json
 from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
 from flota.specs.rules.images import COSIGN_PREDICATE
 from flota.v1.local_pb2 import GetSignaturesResponse
 from flota.worker.images.archives import descriptor_digest, digest_of
 from flota.worker.images.errors import BadImage, ImageNotFound
-from flota.worker.images.json_documents import from_json
 from flota.worker.images.registry.client import Registries
 
 if TYPE_CHECKING:
@@ -80,11 +80,11 @@ def _may_be_signature(document: Any) -> bool:
 
 
 async def _of_bundle(repository: "Repository", name: ImageReference) -> list[_Signature]:
-    manifest = from_json(await repository.manifest(name))
+    manifest = read_json(await repository.manifest(name), MANIFEST)
     layer = manifest["layers"][0]
     if not _may_be_signature(manifest) or not layer["mediaType"].startswith(_BUNDLE) or layer["size"] > _LARGEST:
         return []
-    envelope = from_json(await repository.configuration(descriptor_digest(layer), _LARGEST))["dsseEnvelope"]
+    envelope = read_json(await repository.configuration(descriptor_digest(layer), _LARGEST))["dsseEnvelope"]
     payload, payload_type = base64.b64decode(envelope["payload"]), envelope["payloadType"]
     entries = envelope["signatures"][:MAX_SIGNATURES]
     return [_Signature(payload=payload, payload_type=payload_type, signature=entry["sig"]) for entry in entries]
@@ -94,7 +94,7 @@ def _layers(data: bytes, name: ImageReference) -> list[Any]:
     try:
         return [
             layer
-            for layer in from_json(data)["layers"]
+            for layer in read_json(data, MANIFEST)["layers"]
             if layer["mediaType"] == _KIND
             and 0 < int(layer["size"]) <= _LARGEST
             and isinstance(layer["digest"], str)

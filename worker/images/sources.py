@@ -21,6 +21,7 @@ from flota.worker.images.errors import (
     RegistryBlocked,
     RegistryUnavailable,
     RegistryUnreachable,
+    WrongPlatform,
     as_api_errors,
 )
 from flota.worker.images.index import Provenance
@@ -182,7 +183,7 @@ class Sources:
     ) -> StoredImage | None:
         """Copy an image whose pull has failed with `error`, if that is allowed. Raises FlotaError."""
         needs_login = isinstance(error, PullRefused) and not auth
-        if isinstance(error, RegistryBlocked):
+        if isinstance(error, RegistryBlocked | WrongPlatform):
             return None
         if not name.digest and (needs_login or isinstance(error, ImageNotFound | BadImage)):
             # Unlike a digest, the tag may by now name another image than the one that the service has run.

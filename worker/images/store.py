@@ -209,6 +209,7 @@ class ImageStore:
         ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
         await self.free_up_space()
+        self._registries.retry_login(parse_name(reference), auth)
         return await self._sources.pull(reference, auth, report, platform)
 
     async def resolve(self, reference: str, auth: str = "") -> ResolveImageResponse:

@@ -65,11 +65,10 @@ async def _find(session: Session, reference: str) -> InspectImageResponse:
 
 def _shape(found: InspectImageResponse) -> dict[str, Any]:
     """Return the image in the format of Docker's GET /images/{name}/json."""
-    import json
-
+    from flota.model.go_json import IMAGE_CONFIG, read_json
     from flota.specs.docker_api.values import iso_time
 
-    image, document = found.image, json.loads(found.configuration)
+    image, document = found.image, read_json(found.configuration, IMAGE_CONFIG)
     return {
         "Id": image.id,
         "RepoTags": list(image.references),

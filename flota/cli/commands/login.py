@@ -11,8 +11,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
-
-_HUB = "docker.io"
+from flota.model.registry_logins import HUB, encoded, key_of, registry_host
 
 
 @click.command(
@@ -27,7 +26,7 @@ _HUB = "docker.io"
     help="Password; visible to all users of this machine, prefer --password-stdin.",
 )
 @click.option("--password-stdin", is_flag=True, help="Read the password from standard input.")
-@click.argument("server", required=False, default=_HUB, metavar="[HOST[:PORT]]")
+@click.argument("server", required=False, default=HUB, metavar="[HOST[:PORT]]")
 @with_session
 async def login(
     session: Session, server: str, username: str | None, password: str | None, password_stdin: bool
@@ -43,6 +42,8 @@ async def login(
         raise BadFlag("--password and --password-stdin exclude each other")
     if password_stdin and not username:
         raise BadFlag("--password-stdin needs --username")
+    if registry_host(server) == HUB:
+        server = HUB
     if "/" in server:
         raise BadFlag(f"invalid registry {server!r}: HOST[:PORT] is needed")
     if not password_stdin and not sys.stdin.isatty() and not (username and password):
@@ -54,7 +55,7 @@ async def login(
         secret = password if password is not None else click.prompt("Password", hide_input=True, err=True)
     if not secret:
         raise CommandFailed("the password is empty")
-    auth = registry_auth.encoded({"username": user, "password": secret}, registry_auth.key_of(server))
+    auth = encoded({"username": user, "password": secret}, key_of(server))
     if not session.remote:
         await session.agent.CheckRegistryAuth(CheckRegistryAuthRequest(registry=server, registry_auth=auth))
     if not registry_auth.store(server, user, secret):
@@ -67,7 +68,7 @@ async def login(
 
 
 @click.command(cls=Command, examples=["flota logout registry:5000"])
-@click.argument("server", required=False, default=_HUB, metavar="[HOST[:PORT]]")
+@click.argument("server", required=False, default=HUB, metavar="[HOST[:PORT]]")
 def logout(server: str) -> None:
     """Remove the stored credentials for a registry."""
     from flota.client import registry_auth

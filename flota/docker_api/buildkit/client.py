@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import posixpath
 import stat
 import tarfile
@@ -23,13 +21,11 @@ from flota.docker_api.buildkit.messages_pb2 import (
     Name,
     Packet,
 )
+from flota.model.registry_logins import HUB, HUB_SERVER, encoded, registry_host
 from flota.model.text_files import decoded
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.dockerfile.context_paths import EVERYTHING
 
-_HUB = "docker.io"
-# BuildKit asks for Docker Hub's credentials with this name.
-_HUB_ASKED = "registry-1.docker.io"
 _MAX_FILES = 2_000_000
 # Read-ahead limit: the bytes of file content that may be requested but not yet received.
 _AHEAD = 4 << 20
@@ -142,7 +138,8 @@ async def credentials(channel: grpc.aio.Channel, registries: Iterable[str]) -> d
     found = {}
     for registry in registries:
         try:
-            given = await ask(CredentialsRequest(host=_HUB_ASKED if registry == _HUB else registry))
+            # BuildKit asks for Docker Hub's credentials with the name of its server.
+            given = await ask(CredentialsRequest(host=HUB_SERVER if registry_host(registry) == HUB else registry))
         except grpc.aio.AioRpcError as error:
             if error.code() != grpc.StatusCode.UNIMPLEMENTED:
                 raise
@@ -151,7 +148,7 @@ async def credentials(channel: grpc.aio.Channel, registries: Iterable[str]) -> d
             entry = (
                 {"username": given.name, "password": given.secret} if given.name else {"identitytoken": given.secret}
             )
-            found[registry] = base64.urlsafe_b64encode(json.dumps(entry).encode()).decode()
+            found[registry] = encoded(entry)
     return found
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import AsyncIterator
 
@@ -16,6 +15,7 @@ from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.streams import Streaming, passed_on
 from flota.docker_api.translation import image as shapes
 from flota.docker_api.translation.fields import Fields, parse_json
+from flota.model.go_json import IMAGE_CONFIG, read_json
 from flota.model.platforms import normal_architecture
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.docker_api.filters import select
@@ -120,7 +120,7 @@ async def inspect(call: Call) -> web.StreamResponse:
     """One image, with its configuration."""
     found = await _inspected(call, call.name("name"))
     _check_platforms(call, found)
-    return answer(shapes.inspected(found.image, json.loads(found.configuration)))
+    return answer(shapes.inspected(found.image, read_json(found.configuration, IMAGE_CONFIG)))
 
 
 async def _inspected(call: Call, name: str) -> InspectImageResponse:
@@ -157,7 +157,7 @@ async def history(call: Call) -> web.StreamResponse:
     """Return the image's build history, newest step first."""
     found = await _inspected(call, call.name("name"))
     _check_platforms(call, found)
-    return answer(shapes.history(found.image, json.loads(found.configuration), found.layer_bytes))
+    return answer(shapes.history(found.image, read_json(found.configuration, IMAGE_CONFIG), found.layer_bytes))
 
 
 async def tag(call: Call) -> web.StreamResponse:

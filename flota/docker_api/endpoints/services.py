@@ -11,6 +11,7 @@ from flota.docker_api import rotations, stack_deploys
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import original_spec, requests
 from flota.model.networks.network_options import DEFAULT_NETWORK, HOST, NONE
+from flota.model.registry_logins import login_of_header
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
@@ -110,7 +111,7 @@ async def create(call: Call) -> web.StreamResponse:
     warnings: list[str] = [*clean_service(spec)]
     warnings += [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
     warnings += await rotations.resolve_external(call, spec, ServiceSpec())
-    spec.task.container.registry_auth = call.registry_auth()
+    warnings += _take_login(call, spec)
     as_given = original_spec.remember(given, stack_deploys.last_deploy(call, given, spec, None))
     request = CreateServiceRequest(spec=spec, as_given=as_given, deployed_services=_note_deployed(call, spec))
     made = await call.backend.control.CreateService(request)
@@ -147,11 +148,22 @@ async def update(call: Call) -> web.StreamResponse:
             warnings += await _follow_labels(call, request.spec, stored.service.spec)
         warnings += await _stay_on_default_network(call, request.spec, stored.service)
         warnings += await rotations.resolve_external(call, request.spec, stored.service.spec)
-        request.spec.task.container.registry_auth = call.registry_auth()
+        warnings += _take_login(call, request.spec)
         _note_deployed(call, request.spec)
     done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)
     return answer({"Warnings": [*warnings, *done.warnings] or None})
+
+
+def _take_login(call: Call, spec: ServiceSpec) -> list[str]:
+    """Put the request's login into the spec. A malformed one must not replace the stored login. Returns warnings."""
+    registry_auth = call.registry_auth()
+    try:
+        login_of_header(registry_auth)
+    except ValueError as error:
+        return [f"X-Registry-Auth is ignored: {error}"]
+    spec.task.container.registry_auth = registry_auth
+    return []
 
 
 def _note_deployed(call: Call, spec: ServiceSpec) -> list[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import grpc
@@ -26,6 +25,7 @@ from flota.docker_api.translation.standalone import (
 )
 from flota.docker_api.translation.standalone_mounts import lenders
 from flota.model.error_reasons import Reason
+from flota.model.go_json import IMAGE_CONFIG, read_json
 from flota.model.links import parse_link
 from flota.model.networks.network_options import BINDING_OPTION, BRIDGE, HOST, NONE, SHARED
 from flota.model.platforms import normal_architecture
@@ -140,7 +140,7 @@ async def _image(call: Call, name: str) -> dict[str, Any]:
         if error.code() == grpc.StatusCode.NOT_FOUND:
             raise HttpFailure(404, f"No such image: {name}") from None
         raise
-    configuration: dict[str, Any] = json.loads(found.configuration)
+    configuration: dict[str, Any] = read_json(found.configuration, IMAGE_CONFIG)
     return configuration
 
 

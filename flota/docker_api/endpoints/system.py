@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import json
 from collections import Counter
 from typing import Any
 
@@ -16,6 +14,7 @@ from flota.docker_api.api_versions import NEWEST, OLDEST
 from flota.docker_api.failures import failure_of
 from flota.docker_api.http import Call, Route, answer
 from flota.docker_api.translation import build, container, disk_usage, image, machine, volume
+from flota.model.registry_logins import encoded, registry_host
 from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 from flota.v1.local_pb2 import (
@@ -78,13 +77,9 @@ async def info(call: Call) -> web.StreamResponse:
 async def auth(call: Call) -> web.StreamResponse:
     """Check credentials with a registry."""
     given = await call.body()
-    credentials = {
-        key: given.text(key) for key in ("username", "password", "identitytoken", "serveraddress") if given.text(key)
-    }
-    address = given.text("serveraddress").removeprefix("https://").removeprefix("http://").partition("/")[0]
-    registry = "docker.io" if address in ("", "index.docker.io") else address
-    encoded = base64.urlsafe_b64encode(json.dumps(credentials).encode()).decode()
-    await call.backend.agent.CheckRegistryAuth(CheckRegistryAuthRequest(registry=registry, registry_auth=encoded))
+    login = encoded({key: given.text(key) for key in ("username", "password")})
+    registry = registry_host(given.text("serveraddress"))
+    await call.backend.agent.CheckRegistryAuth(CheckRegistryAuthRequest(registry=registry, registry_auth=login))
     return answer({"Status": "Login Succeeded", "IdentityToken": ""})
 
 

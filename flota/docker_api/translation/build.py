@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from flota.docker_api.translation.fields import Fields, parse_json
+from flota.model.go_json import ANY_KEY, LOGIN, read_json
 from flota.model.image_references import ImageReference
+from flota.model.registry_logins import encoded, header_entry, registry_host, without_empty_login
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.v1.local_pb2 import BuildImageRequest, GetBuildCacheResponse, Image
 
@@ -138,7 +138,7 @@ def size_of(name: str, text: str) -> int:
 
 def _ulimits(text: str) -> list[str]:
     try:
-        given = parse_json(text or "[]") or []
+        given = read_json(text or "[]", [dict.fromkeys(("Name", "Soft", "Hard"))])
         return [f"{each['Name']}={int(each['Soft'])}:{int(each['Hard'])}" for each in given]
     except (ValueError, TypeError, KeyError):
         raise InvalidArgument.of("ulimits", text, "a JSON list of Name, Soft and Hard is needed") from None
@@ -159,11 +159,10 @@ def _object(name: str, text: str | bytes) -> Fields:
 def _credentials(registries: str) -> Iterator[tuple[str, str]]:
     """Yield (registry, credentials in X-Registry-Auth format) for each entry of an X-Registry-Config header."""
     try:
-        decoded = base64.b64decode(registries.translate(str.maketrans("-_", "+/")) + "==")
+        entries = header_entry(registries, {ANY_KEY: LOGIN})
     except ValueError:
         raise InvalidArgument("invalid X-Registry-Config: base64 of a JSON object is needed") from None
-    given = _object("X-Registry-Config", decoded)
-    for key in given.names():
-        host = key.removeprefix("https://").removeprefix("http://").partition("/")[0]
-        entry = json.dumps(given.raw(key)).encode()
-        yield "docker.io" if host == "index.docker.io" else host, base64.urlsafe_b64encode(entry).decode()
+    for key, entry in entries.items():
+        # An empty entry must not hide the login under another name of the registry.
+        if registry_auth := without_empty_login(encoded(entry)):
+            yield registry_host(key), registry_auth

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 
+from flota.model.go_json import folded, read_json
 from flota.rpc.errors import InvalidArgument
 from flota.specs.enum_names import words
 from flota.specs.syntax.units import duration_message
@@ -28,7 +29,7 @@ PORTS = range(1 << 16)
 def parse_json(text: str | bytes) -> Any:
     """Parse a client's JSON. Raises ValueError, also if the nesting is too deep or a string is not Unicode."""
     try:
-        value = json.loads(text)
+        value = read_json(text)
         # JSON can escape half of a surrogate pair, which no protobuf string can hold.
         json.dumps(value, ensure_ascii=False).encode()
         return value
@@ -63,11 +64,12 @@ class Fields:
 
     def raw(self, name: str) -> Any:
         """The value as received; None when absent."""
+        # The exact spelling comes first, because the object may be a map.
         if name in self._values:
             return self._values[name]
         if self._folded is None:
-            self._folded = {key.lower(): value for key, value in self._values.items()}
-        return self._folded.get(name.lower())
+            self._folded = folded(self._values)
+        return self._folded.get(name.casefold())
 
     def has(self, name: str) -> bool:
         """Whether the field is there and not null."""

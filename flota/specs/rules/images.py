@@ -7,6 +7,7 @@ from ipaddress import ip_network
 from urllib.parse import urlsplit
 
 from flota.model.image_references import ImageReference
+from flota.model.registry_logins import registry_host
 from flota.specs.errors import SpecError
 
 _HOST = r"(?:[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252})|\[[0-9A-Fa-f:]{2,39}\])(?::[0-9]{1,5})?"
@@ -71,7 +72,7 @@ def comes_from(image: str, registries: Iterable[str]) -> bool:
 def same_registry(image: str, other: str) -> bool:
     """Whether two images are on the same registry, so that credentials for one may be sent for the other."""
     try:
-        return ImageReference.parse(image).host.lower() == ImageReference.parse(other).host.lower()
+        return registry_host(ImageReference.parse(image).host) == registry_host(ImageReference.parse(other).host)
     except ValueError:
         return False
 

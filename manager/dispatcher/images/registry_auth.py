@@ -7,44 +7,42 @@ node receives them only for the images of its own tasks.
 """
 
 import asyncio
-import base64
-import json
 from collections.abc import Mapping
+from contextlib import suppress
 
 import structlog
 
 from flota.base.processes import programs
 from flota.model.image_references import ImageReference
+from flota.model.registry_logins import encoded, key_of, login_of_helper, registry_host
 from flota.rpc.errors import Unavailable
 
 _log = structlog.get_logger("dispatcher")
 # A helper times out after _LIMIT seconds. Its result is cached for _FRESH seconds, because many nodes pull at once.
 _LIMIT = 30.0
 _FRESH = 60.0
-# The username by which a helper marks the secret as an identity token.
-_TOKEN = "<token>"
 
 
 class Helpers:
     """`names` maps registries, host[:port], to helpers: NAME of docker-credential-NAME."""
 
     def __init__(self, names: Mapping[str, str]) -> None:
-        self._names = dict(names)
+        self._names = {registry_host(host): (name, host) for host, name in names.items()}
         self._answers: dict[str, tuple[float, asyncio.Task[str]]] = {}
 
     async def credentials(self, image: str) -> str:
         """X-Registry-Auth for the registry of an image; empty without a helper. Raises Unavailable."""
         try:
-            host = ImageReference.parse(image).host
+            host = registry_host(ImageReference.parse(image).host)
         except ValueError:
             return ""
-        helper = self._names.get(host)
-        if helper is None:
+        if host not in self._names:
             return ""
+        helper, spelling = self._names[host]
         now = asyncio.get_running_loop().time()
         at, answer = self._answers.get(host, (0.0, None))
         if answer is None or now - at > _FRESH or (answer.done() and answer.exception() is not None):
-            answer = asyncio.create_task(_ask(helper, host), name=f"credential helper {helper}")
+            answer = asyncio.create_task(_ask(helper, spelling), name=f"credential helper {helper}")
             self._answers[host] = now, answer
         # Shield the shared lookup, so that one cancelled caller does not cancel it for the others.
         return await asyncio.shield(answer)
@@ -61,7 +59,12 @@ class Helpers:
 async def _ask(helper: str, host: str) -> str:
     program = f"docker-credential-{helper}"
     try:
-        done = await programs.run([program, "get"], timeout=_LIMIT, input=host.encode(), stderr=None)
+        # `docker login` stores Docker Hub's login under a URL.
+        for server in dict.fromkeys((host, key_of(host))):
+            done = await programs.run([program, "get"], timeout=_LIMIT, input=server.encode(), stderr=None)
+            with suppress(ValueError):
+                if not done.code and (login := login_of_helper(done.stdout)):
+                    return encoded(login, host)
     except TimeoutError:
         raise Unavailable(f"credential helper {program} did not answer within {_LIMIT:g} s") from None
     except OSError as error:
@@ -69,15 +72,4 @@ async def _ask(helper: str, host: str) -> str:
     if done.code:
         # The helper's output may contain a secret, so the error leaves it out.
         raise Unavailable(f"credential helper {program} failed (exit code {done.code})")
-    return registry_auth(done.stdout, program, host)
-
-
-def registry_auth(answer: bytes, program: str, host: str) -> str:
-    """A helper's answer in the form of X-Registry-Auth. Raises Unavailable."""
-    try:
-        document = json.loads(answer)
-        user, secret = document["Username"], document["Secret"]
-    except (ValueError, KeyError, TypeError):
-        raise Unavailable(f"credential helper {program} gave no JSON with Username and Secret") from None
-    given = {"identitytoken": secret} if user == _TOKEN else {"username": user, "password": secret}
-    return base64.urlsafe_b64encode(json.dumps(given | {"serveraddress": host}).encode()).decode()
+    raise Unavailable(f"credential helper {program} gave no JSON with Username and Secret")

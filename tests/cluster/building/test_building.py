@@ -61,6 +61,15 @@ ONBUILD RUN true
     assert node.build("FROM scratch").config == {"Env": [PATH], "WorkingDir": "/"}
 
 
+def test_workdir_belongs_to_root_while_its_user_does_not_exist(node: Node) -> None:
+    users = {"a": "later", "b": "later:7", "c": "5:later", "d": "5:7"}
+    steps = "".join(f"USER {user}\nWORKDIR /{name}\n" for name, user in users.items())
+    built = node.build(f"FROM busybox\n{steps}USER 0\nRUN busybox stat -c %u:%g /a /b /c /d >/o")
+    assert built.text("/o").split() == ["0:0", "0:7", "5:5", "5:7"]
+    with pytest.raises(FlotaError, match="later"):
+        node.build("FROM busybox\nUSER later\nWORKDIR /a\nRUN true")
+
+
 def test_build_arguments(node: Node) -> None:
     built = node.build(
         "ARG G=g H=h\nFROM busybox AS base\nARG V=1 G E=arg\nENV E=env\nFROM base AS last\nARG TARGETOS TARGETSTAGE\n"

@@ -102,6 +102,29 @@ def test_credential_helpers(config: Path, monkeypatch: pytest.MonkeyPatch) -> No
         credentials_for("good:1/app")
 
 
+HUB = ("docker.io", "index.docker.io", "registry-1.docker.io", "registry.hub.docker.com")
+
+
+@pytest.mark.parametrize("key", [*HUB, "https://index.docker.io/v1/"])
+def test_every_name_of_docker_hub_finds_the_login(config: Path, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+    helper = config.parent / "docker-credential-mine"
+    # Some helpers answer with empty fields for a server that they do not have.
+    helper.write_text(
+        f"""#!/bin/sh\nread name\n[ "$name" = {key} ] && user=me\necho '{{"username": "'$user'", "secret": "s"}}'\n"""
+    )
+    helper.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{config.parent}:{os.environ['PATH']}")
+    for content in (
+        {"Auths": {key: {"Username": "me", "PASSWORD": "s", "auth": None}}, "credHelpers": None},
+        {"auths": {key: {}}, "CredsStore": "mine"},
+        {"credhelpers": {key: "mine"}},
+    ):
+        config.write_text(json.dumps(content))
+        for image in ("team/app", *(f"{host}/team/app" for host in HUB)):
+            assert read(credentials_for(image))["password"] == "s"
+        assert credentials_for("docker.io.example.com/team/app") == ""
+
+
 def test_docker_auth_config_takes_precedence_over_the_file(
     config: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -7,6 +7,7 @@ Other packages use `Registries` (client.py). From a name to a layer on the disk:
     proxies         HTTPS_PROXY, NO_PROXY ──► the proxy of a request (socks: SOCKS proxies)
     trust           certs.d ──► trusted certificate authorities
     challenges      WWW-Authenticate of a 401 ──► authorization: credentials or a token, renewed before expiry
+    refused_logins  a refused login ──► not sent again for some seconds
     transport       one request: redirects, refusals ──► failures: error messages
     connections     urllib3: pools, proxies, TLS; in threads that wait for data
     fetching        a blob, resumed over several connections ──► partial_blobs: its file, and how complete it is

@@ -8,13 +8,14 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from flota.model.image_references import ImageReference
-from flota.rpc.errors import Unavailable
-from flota.worker.images.credentials import credentials, name_and_password
+from flota.rpc.errors import InvalidArgument, Unavailable
+from flota.worker.images.credentials import Credentials, credentials
 from flota.worker.images.errors import PullRefused
 from flota.worker.images.registry.configuration import Configuration, Endpoint, SwarmRegistries, with_ranges
 from flota.worker.images.registry.connectivity import takes_connections
 from flota.worker.images.registry.document_cache import DocumentCache
 from flota.worker.images.registry.failures import Failures
+from flota.worker.images.registry.refused_logins import Login, RefusedLogins
 
 if TYPE_CHECKING:
     from flota.worker.images.registry.pushing import Destination
@@ -35,6 +36,7 @@ class Registries:
         self.of_swarm = SwarmRegistries()
         self._stored = stored
         self._cache = DocumentCache()
+        self._refused = RefusedLogins()
         self._insecure = frozenset(insecure)
         self._limit = limit
         self._threads = threads
@@ -42,17 +44,26 @@ class Registries:
         self._stopping = False
 
     @asynccontextmanager
-    async def repository(self, name: ImageReference, auth: str) -> "AsyncIterator[Repository]":
+    async def repository(
+        self, name: ImageReference, auth: str, *, is_lookup: bool = False
+    ) -> "AsyncIterator[Repository]":
         """Open the repository of `name` for pulling, for the duration of the block. `auth` is Docker's X-Registry-Auth.
 
+        For `is_lookup`, see refused_logins.py.
         Raises InvalidArgument (auth), PullRefused (blocked registry), RegistryUnavailable (unreadable configuration).
         """
+
+        def login(shown: Credentials, host: str, path: str) -> Login:
+            return Login(shown, self._refused, host, path, is_lookup)
+
         known = credentials(auth)
         async with self._registered():
             repository = await asyncio.to_thread(_for_pulling)
             endpoints = await self._endpoints(name)
             async with AsyncExitStack() as stack:
-                yield repository(name, endpoints, known, self._limit, self._threads, stack, self._stored, self._cache)
+                yield repository(
+                    name, endpoints, known, login, self._limit, self._threads, stack, self._stored, self._cache
+                )
 
     @asynccontextmanager
     async def destination(
@@ -69,7 +80,7 @@ class Registries:
             # Mirrors are only for pulling.
             endpoint = (await self._endpoints(name))[-1]
             failures = Failures(name.familiar, endpoint.host, self._limit, f"pushing {name.familiar} to")
-            shown = known if endpoint.host == name.host else None
+            shown = Login(known, RefusedLogins()) if known and endpoint.host == name.host else None
             async with transport(endpoint, shown, failures, self._limit, self._threads, scopes) as made:
                 yield destination(made)
 
@@ -78,17 +89,27 @@ class Registries:
 
         Raises PullRefused if it rejects them, InvalidArgument (auth), RegistryUnavailable.
         """
-        name_and_password(auth)
+        known = credentials(auth)
+        if known is None or not (known.user and known.password):
+            raise InvalidArgument("invalid registry_auth: username and password are needed")
         async with self._registered():
             _, transport = await asyncio.to_thread(_for_pushing)
             # Only the registry's endpoint is needed, so the repository name is a placeholder.
             endpoint = replace((await self._endpoints(ImageReference(host, "any")))[-1], path="")
             failures = Failures("", host, self._limit, "showing credentials to")
             try:
-                async with transport(endpoint, credentials(auth), failures, self._limit, self._threads) as made:
+                async with transport(
+                    endpoint, Login(known, RefusedLogins()), failures, self._limit, self._threads
+                ) as made:
                     await made.check()
             except PullRefused as error:
                 raise PullRefused(f"registry {host} does not take these credentials: {error.detail}") from None
+        self._refused.retry(host, known)
+
+    def retry_login(self, name: ImageReference, auth: str) -> None:
+        """Let a user's new command send a login that was refused just before. Raises InvalidArgument."""
+        if known := credentials(auth):
+            self._refused.retry(name.host, known)
 
     async def check_not_blocked(self, name: ImageReference) -> None:
         """Raises RegistryBlocked, RegistryUnavailable (unreadable configuration)."""

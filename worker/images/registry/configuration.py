@@ -17,9 +17,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from flota.model.image_references import ImageReference
+from flota.model.registry_logins import HUB
 from flota.worker.images.errors import RegistryBlocked, RegistryUnavailable
 
-HUB, HUB_SERVER = "docker.io", "registry-1.docker.io"
 _FILE = "containers/registries.conf"
 _WHICH = ("all", "digest-only", "tag-only")
 

@@ -8,7 +8,8 @@ from functools import partial
 from urllib.parse import SplitResult, urlsplit
 
 from flota.base.background import cancel
-from flota.worker.images.registry.configuration import HUB, HUB_SERVER, Endpoint
+from flota.model.registry_logins import HUB, HUB_SERVER
+from flota.worker.images.registry.configuration import Endpoint
 from flota.worker.images.registry.proxies import port, proxy_for
 
 

@@ -6,9 +6,9 @@ import ssl
 from contextlib import suppress
 from typing import Any
 
+from flota.model.go_json import ERROR_ANSWER, read_json
 from flota.rpc.errors import FlotaError
 from flota.worker.images.errors import ImageNotFound, PullRefused, RateLimited, RegistryUnavailable, RegistryUnreachable
-from flota.worker.images.json_documents import from_json
 
 _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
 # Transient errors of a gateway in front of the registry.
@@ -39,6 +39,14 @@ class TooManyRequests(TemporaryFailure, RateLimited):
     """A rate limit. A retry may succeed."""
 
 
+class AccessDenied(PullRefused):
+    """A refusal that holds for any request to the repository, not only for its method."""
+
+
+class LoginLimited(RateLimited):
+    """A token server limits a login, as Docker Hub does after several wrong ones. It may still serve anonymously."""
+
+
 class Failures:
     """Builds the errors for requests to `host` about an image.
 
@@ -52,12 +60,22 @@ class Failures:
         self._is_pull = not doing
         self._doing = doing or f"pulling {image} from"
 
-    def refusal(self, reason: str) -> PullRefused:
+    def refusal(self, reason: str, kind: type[PullRefused] = PullRefused) -> PullRefused:
         """Return the error for denied access to the image."""
         # Docker Hub and GHCR answer for a missing repository as for a private one.
         doubt = "the image may not exist, or may need " if self._is_pull else ""
         message = f"registry {self._host} refuses {self._image}: {reason} ({doubt}{_LOGIN_HINT})"
-        return PullRefused(message, reason)
+        return kind(message, reason)
+
+    def denial(self, status: int, body: bytes) -> PullRefused:
+        """Return the error for a refusal that no other request would change."""
+        return self.refusal(_parse_error(status, body)[1], AccessDenied)
+
+    def of_login(self, status: int, body: bytes, wait: float) -> FlotaError:
+        """Return the error for an answer that refuses a login."""
+        if status == 429:
+            return LoginLimited(str(self.answer(status, body, wait=wait)), wait)
+        return self.denial(status, body)
 
     def other(self, reason: str) -> RegistryUnavailable:
         """Return the error for a failing registry or an invalid response."""
@@ -117,7 +135,7 @@ class Failures:
 def _parse_error(status: int, body: bytes) -> tuple[str, str]:
     """The error code, and a text for users, from the JSON of a registry or of a gateway in front of it."""
     with suppress(ValueError):
-        document = from_json(body)
+        document = read_json(body, ERROR_ANSWER)
         first = _first(document)
         code = str(first.get("code") or "").lower()
         keys = ("message", "details", "error_description", "error", "detail")

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from flota.base.backoff import Backoff
 from flota.specs.syntax.units import format_size
 from flota.worker.images.errors import BadImage, RateLimited, RegistryUnreachable
+from flota.worker.images.registry.authorization import MAX_RETRY_AFTER
 from flota.worker.images.registry.failures import TemporaryFailure
 from flota.worker.images.registry.partial_blobs import Part
 from flota.worker.images.registry.transport import Answer, Transport
@@ -25,8 +26,6 @@ _MAX_WAIT = 10.0
 # Backoff in seconds for small documents such as manifests, unless the registry asks for more. A retry refetches the
 # whole document.
 WAITS = (0.3, 1.0, 2.0)
-# The longest Retry-After, in seconds, that a pull waits for. A longer rate limit is reported immediately.
-MAX_RETRY_AFTER = 3.0
 # The maximum pause in seconds before a layer or a push is retried, regardless of Retry-After.
 MAX_PAUSE = 30.0
 # Timeout multiplier for the first byte: a caching proxy may first fetch or scan the whole layer.

@@ -10,6 +10,7 @@ from urllib.parse import urljoin
 
 import structlog
 
+from flota.model.go_json import MANIFEST, read_json
 from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
 from flota.worker.images.archives import digest_of
@@ -22,13 +23,14 @@ from flota.worker.images.errors import (
     RegistryUnavailable,
     RegistryUnreachable,
 )
-from flota.worker.images.json_documents import from_json
+from flota.worker.images.registry.authorization import MAX_RETRY_AFTER
 from flota.worker.images.registry.configuration import Endpoint
 from flota.worker.images.registry.document_cache import DocumentCache
-from flota.worker.images.registry.failures import Failures, TemporaryFailure
-from flota.worker.images.registry.fetching import MAX_RETRY_AFTER, WAITS, Note, fetch
+from flota.worker.images.registry.failures import AccessDenied, Failures, LoginLimited, TemporaryFailure
+from flota.worker.images.registry.fetching import WAITS, Note, fetch
 from flota.worker.images.registry.mirror_logins import login_for
 from flota.worker.images.registry.partial_blobs import PartialBlobs
+from flota.worker.images.registry.refused_logins import Login
 from flota.worker.images.registry.transport import Answer, Transport
 
 _log = structlog.get_logger("images")
@@ -55,6 +57,7 @@ class Repository:
     """Pulls from one repository and its mirrors.
 
     `stack` closes the connections. `stored` is a blocking function that reads a local manifest or configuration.
+    `login` makes the login for an endpoint's host and path.
     """
 
     def __init__(
@@ -62,6 +65,7 @@ class Repository:
         name: ImageReference,
         endpoints: Sequence[Endpoint],
         credentials: Credentials | None,
+        login: Callable[[Credentials, str, str], Login],
         limit: float,
         threads: Executor,
         stack: AsyncExitStack,
@@ -75,6 +79,7 @@ class Repository:
         self._name = name
         self._endpoints = list(endpoints)
         self._credentials = credentials
+        self._login = login
         self._limit = limit
         self._threads = threads
         self._stack = stack
@@ -143,9 +148,9 @@ class Repository:
             size += len(data)
             link = _NEXT_PAGE.search(", ".join(answer.headers("Link")))
             try:
-                page = from_json(data)[key] or []
+                page = read_json(data, MANIFEST | {"tags": None}).get(key, [])
                 path = urljoin(answer.url, link[1]) if link else ""
-            except (ValueError, KeyError, TypeError):
+            except (ValueError, AttributeError):
                 page = None
             if not isinstance(page, list):
                 raise BadImage(f"the registry has no list of the {key} of {self._name.familiar_name}")
@@ -193,14 +198,16 @@ class Repository:
         transport = await self._transport(endpoint)
         try:
             return await ask(transport)
-        except PullRefused as refusal:
-            if self._credentials is None or endpoint.host != self._name.host:
+        except (PullRefused, LoginLimited) as refusal:
+            if transport.login is None:
                 raise
-            anonymous = Transport(endpoint, None, transport.failures, self._limit, self._threads)
+            anonymous = await self._stack.enter_async_context(transport.anonymous())
             try:
-                result = await ask(await self._stack.enter_async_context(anonymous))
-            except (PullRefused, ImageNotFound):
-                raise refusal from None
+                result = await ask(anonymous)
+            except FlotaError as error:
+                if transport.login.insist():
+                    return await ask(transport)
+                raise (refusal if isinstance(error, PullRefused | ImageNotFound) else error) from None
         self._open[endpoint] = anonymous
         return result
 
@@ -210,7 +217,8 @@ class Repository:
             is_mirror = endpoint.host != self._name.host
             known = await asyncio.to_thread(login_for, endpoint) if is_mirror else self._credentials
             failures = Failures(self._name.familiar, endpoint.host, self._limit)
-            made = Transport(endpoint, known, failures, self._limit, self._threads)
+            login = self._login(known, endpoint.host, endpoint.path) if known else None
+            made = Transport(endpoint, login, failures, self._limit, self._threads)
             self._open[endpoint] = await self._stack.enter_async_context(made)
         return self._open[endpoint]
 
@@ -225,7 +233,7 @@ class Repository:
     async def _head(self, transport: Transport, path: str) -> str:
         """Return a manifest's digest from a HEAD request, or "" if the caller must fall back to GET.
 
-        Raises RegistryUnavailable if the registry does not respond.
+        Raises RegistryUnavailable if the registry does not respond, and the refusals that GET would get too.
         """
         try:
             headers, timeout_factor = {"Accept": _MANIFESTS}, self._timeout(transport)
@@ -233,7 +241,8 @@ class Repository:
                 digest = answer.header("Docker-Content-Digest").strip()
                 return digest if answer.status == 200 and _DIGEST.fullmatch(digest) else ""
         except FlotaError as error:
-            if isinstance(error, RegistryUnreachable) or (isinstance(error, TemporaryFailure) and error.timed_out):
+            is_final = isinstance(error, RegistryUnreachable | AccessDenied | LoginLimited)
+            if is_final or (isinstance(error, TemporaryFailure) and error.timed_out):
                 raise
             return ""
 

@@ -13,21 +13,22 @@ import string
 import zlib
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from email.utils import parsedate_to_datetime
 from types import TracebackType
 from urllib.parse import SplitResult, quote, urlencode, urljoin, urlsplit
 
 from flota.base.wall_time import seconds_until
+from flota.model.registry_logins import HUB, HUB_SERVER
 from flota.rpc.errors import FlotaError
-from flota.worker.images.credentials import Credentials
 from flota.worker.images.errors import RegistryUnreachable
 from flota.worker.images.registry import challenges
 from flota.worker.images.registry.authorization import Authorization
-from flota.worker.images.registry.configuration import HUB, HUB_SERVER, Endpoint
+from flota.worker.images.registry.configuration import Endpoint
 from flota.worker.images.registry.connections import Body, Connections, Exchange
 from flota.worker.images.registry.failures import ConnectionFailed, Failures
 from flota.worker.images.registry.proxies import port
+from flota.worker.images.registry.refused_logins import Login
 from flota.worker.images.registry.trust import contexts
 
 _MAX_REDIRECTS = 10
@@ -101,7 +102,7 @@ class Transport:
     def __init__(
         self,
         endpoint: Endpoint,
-        credentials: Credentials | None,
+        login: Login | None,
         failures: Failures,
         limit: float,
         threads: Executor,
@@ -115,9 +116,21 @@ class Transport:
         self._opening = asyncio.Lock()
         self._connections: Connections
         self._untried: Sequence[ssl.SSLContext] = ()
-        self._credentials = credentials
+        self.login = login
         self._scopes = scopes
         self._authorizations: dict[_Origin, Authorization] = {}
+        self._is_second_try = False
+
+    def anonymous(self) -> "Transport":
+        """Return a transport without the login, which need not learn the URL and the token server again."""
+        other = Transport(self._endpoint, None, self.failures, self._limit, self._threads)
+        other._base, other._is_second_try = self._base, True
+        for origin, known in self._authorizations.items():
+            other._authorizations[origin] = Authorization(
+                self._endpoint.path, None, self.failures, other._ask_for_token
+            )
+            other._authorizations[origin].challenge = known.challenge
+        return other
 
     async def __aenter__(self) -> "Transport":
         """Raises RegistryUnavailable (certificates that cannot be read)."""
@@ -157,13 +170,25 @@ class Transport:
         error_body = b""
         for _ in range(_MAX_ANSWERS):
             used = {origin: await one.value() for origin, one in list(self._authorizations.items())}
-            async with self._following(method, url, headers, body, used, timeout_factor) as answer:
+            untried = {origin for origin, one in self._authorizations.items() if one.is_untried_login}
+            async with AsyncExitStack() as stack:
+                async with self.login.sending(self.failures) if self.login and untried else nullcontext():
+                    following = self._following(method, url, headers, body, used, timeout_factor)
+                    answer = await stack.enter_async_context(following)
+                    origin = _origin(urlsplit(answer.url))
+                    if answer.status == 401:
+                        error_body = await self._refusal(answer)
+                        if self.login and origin in untried:
+                            raise self.login.refused(self.failures, 401, error_body)
+                for passed in {_origin(urlsplit(url)), origin} & used.keys():
+                    if answer.status != 401 or passed != origin:
+                        self._authorizations[passed].accepted = used[passed]
                 if answer.status == 401:
-                    error_body, origin = await self._refusal(answer), _origin(urlsplit(answer.url))
                     asked = challenges.parse(answer.headers("WWW-Authenticate"))
                     if asked and await (await self._authorization(origin)).answer(asked, used.get(origin, "")):
                         continue
-                    raise self.failures.answer(401, error_body)
+                    # Repeating a HEAD as GET gets the registry's message, which the first try already has.
+                    raise (self.failures.denial if self._is_second_try else self.failures.answer)(401, error_body)
                 if answer.status >= 400 and answer.status not in also:
                     error_body, wait = await self._refusal(answer), _wait(answer)
                     manifest = method == "GET" and path.startswith("manifests/")
@@ -220,14 +245,14 @@ class Transport:
         """Return the authorization for a server. Only the registry gets credentials; others get anonymous tokens."""
         if origin not in self._authorizations:
             is_registry = origin == _origin(urlsplit(self._base)) or await self._has_moved_to(origin)
-            known = self._credentials if is_registry else None
+            known = self.login if is_registry else None
             made = Authorization(self._endpoint.path, known, self.failures, self._ask_for_token, self._scopes)
             self._authorizations.setdefault(origin, made)
         return self._authorizations[origin]
 
     async def _has_moved_to(self, origin: _Origin) -> bool:
         """Whether the registry redirects its whole API to `origin`, without downgrading from TLS to plain HTTP."""
-        if self._credentials is None or (origin[0] == "http" and self._base.startswith("https:")):
+        if self.login is None or (origin[0] == "http" and self._base.startswith("https:")):
             return False
         with suppress(FlotaError):
             async with self._following("GET", f"{self._base}/v2/", {}, None, {}) as answer:
@@ -305,7 +330,7 @@ class Transport:
 
     async def _ask_for_token(
         self, realm: str, parameters: Mapping[str, str], headers: Mapping[str, str], posted: bool
-    ) -> tuple[int, bytes]:
+    ) -> tuple[int, bytes, float]:
         allowed = dict.fromkeys(_same_server(realm), headers.get("Authorization", ""))
         if posted:
             form = {"Content-Type": "application/x-www-form-urlencoded"}
@@ -316,9 +341,7 @@ class Transport:
             asked = urlencode([("scope", one) for one in scopes] + [p for p in parameters.items() if p[0] != "scope"])
             asking = self._following("GET", f"{realm}{'&' if '?' in realm else '?'}{asked}", {}, None, allowed)
         async with asking as answer:
-            if answer.status == 429:
-                raise self.failures.answer(429, await self._refusal(answer), wait=_wait(answer))
-            return answer.status, await answer.document(_LARGEST_TOKEN)
+            return answer.status, await answer.document(_LARGEST_TOKEN), _wait(answer)
 
 
 def _same_server(url: str) -> list[_Origin]:

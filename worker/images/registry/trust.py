@@ -12,8 +12,8 @@ from pathlib import Path
 import structlog
 
 from flota.base.files import file_versions
+from flota.model.registry_logins import HUB, HUB_SERVER
 from flota.worker.images.errors import RegistryUnavailable
-from flota.worker.images.registry.configuration import HUB, HUB_SERVER
 
 _log = structlog.get_logger("images")
 _PLACES = ("/etc/containers/certs.d", "/etc/docker/certs.d")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -23,6 +22,7 @@ from flota.cli.take_over.hand_back.plan import has_work
 from flota.cli.take_over.hand_back.start import image_names, needed_images
 from flota.cli.take_over.measuring import measure, measure_pass
 from flota.client.stacks.inventory import tasks_of
+from flota.model.go_json import IMAGE_CONFIG, read_json
 from flota.specs.volumes.writers import data_binds
 from flota.v1.control_pb2 import ListNetworksRequest, ListNodesRequest, ListServicesRequest
 from flota.v1.local_pb2 import InspectImageRequest, InspectImageResponse, ListVolumesRequest
@@ -75,7 +75,7 @@ async def _read_images(session: Session, facts: Facts) -> None:
     local_images = set()
     for spec in facts.own_specs:
         if (running := await _local_image(session, spec.task.container.image)) is not None:
-            configs = [json.loads(running.configuration or b"{}").get("config")]
+            configs = [read_json(running.configuration or b"{}", IMAGE_CONFIG).get("config")]
             tag = image_names(spec)[-1]
             if (tagged := await _local_image(session, tag)) is not None and tagged.image.id == running.image.id:
                 local_images.add(tag)

@@ -25,6 +25,8 @@ def basic(text: str) -> str:
         ({"username": "ü", "password": ""}, Credentials("ü", "")),
         ({"auth": basic("u:p")}, Credentials("u", "p")),
         ({"identitytoken": "token"}, Credentials("", "", "token")),
+        ({"Username": "u", "Password": "p", "IdentityToken": None}, Credentials("u", "p")),
+        ({"IdentityToken": "token"}, Credentials("", "", "token")),
     ],
 )
 @pytest.mark.parametrize("encode", [base64.b64encode, base64.urlsafe_b64encode])

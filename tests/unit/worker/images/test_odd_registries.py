@@ -13,7 +13,7 @@ import pytest
 
 from flota.base import conditions
 from flota.worker.images import transfer
-from flota.worker.images.errors import PullRefused, RateLimited
+from flota.worker.images.errors import BadImage, PullRefused, RateLimited
 from flota.worker.images.store import ImageStore
 from tests.unit.worker.images.making import MadeImage, tar
 from tests.unit.worker.images.odd_registry import AUTH, LOGIN, OddRegistry, Request, odd_registry
@@ -265,3 +265,34 @@ async def test_an_image_is_pulled_through_a_socks_proxy(
     finally:
         server.close()
     assert asked == {b"registry.test" + (5000).to_bytes(2, "big")}
+
+
+async def test_keys_of_manifests_and_configurations_match_in_any_case(store, registry) -> None:
+    image = MadeImage(ONE.layers, {"user": "1000", "Env": None, "labels": {"a": "1", "A": "2"}})
+    registry.put(image)
+    manifest = image.manifest.replace(b'"layers"', b'"Layers"').replace(b'"digest"', b'"Digest"')
+    registry.before = lambda request: "/manifests/" in request.path and request.reply(200, manifest)
+    config = (await store.pull(f"{registry.address}/app:1")).config
+    assert (config.user, config.labels) == ("1000", {"a": "1", "A": "2"})
+
+
+async def test_a_stored_image_with_a_bad_value_under_a_once_ignored_key_still_opens(
+    tmp_path, registry, monkeypatch
+) -> None:
+    registry.put(image := MadeImage(ONE.layers, {"user": 1000, "Cmd": ["run"]}))
+    store = ImageStore(tmp_path / "images")
+    await store.start()
+    try:
+        with pytest.raises(BadImage, match="User is no text"):
+            await store.pull(f"{registry.address}/app:1")
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr("flota.worker.images.config.read_json", lambda data, _: json.loads(data))
+            await store.pull(f"{registry.address}/app:1")
+    finally:
+        await store.stop()
+    store = ImageStore(tmp_path / "images")
+    await store.start()
+    try:
+        assert (await store.find(image.id)).config.cmd == ("run",)
+    finally:
+        await store.stop()

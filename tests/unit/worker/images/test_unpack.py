@@ -1,5 +1,6 @@
 """Unpacking a layer into a directory for overlayfs: every kind of tar entry works, and none escapes the directory."""
 
+import errno
 import io
 import os
 import stat
@@ -96,6 +97,20 @@ def test_extended_attributes_are_kept_except_trusted_and_unsupported_ones(target
     assert sorted(os.listxattr(target / "ping")) == ["security.capability", "user.odd"]
     assert os.getxattr(target / "ping", "security.capability") == capability
     assert os.getxattr(target / "ping", "user.odd") == odd
+
+
+def test_an_oversized_extended_attribute_is_no_full_disk(target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def set_on_ext4(*_: object, **__: object) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    # XFS and ZFS store any attribute that the kernel allows.
+    monkeypatch.setattr(os, "setxattr", set_on_ext4)
+    entries = [entry("a", pax_headers={"SCHILY.xattr.user.big": "x" * 60_000})]
+    with pytest.raises(BadLayer, match=r"entry 'a': the extended attribute 'user.big' \(60000 bytes\) is too large"):
+        put(target, entries)
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((4096, 4096, 1000, 0, 0, 0, 0, 0, 0, 255)))
+    with pytest.raises(OSError, match="No space left"):
+        put(target, entries)
 
 
 @pytest.mark.needs("CAP_SYS_ADMIN")

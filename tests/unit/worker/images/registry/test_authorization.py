@@ -11,6 +11,7 @@ from flota.worker.images.errors import PullRefused
 from flota.worker.images.registry.authorization import Authorization
 from flota.worker.images.registry.challenges import Challenge
 from flota.worker.images.registry.failures import Failures
+from flota.worker.images.registry.refused_logins import Login, RefusedLogins
 
 BEARER = Challenge("bearer", {"realm": "https://auth/token", "service": "s"})
 BASIC = Challenge("basic", {"realm": "r"})
@@ -26,14 +27,15 @@ class Server:
 
     async def __call__(
         self, realm: str, parameters: Mapping[str, str], headers: Mapping[str, str], posted: bool
-    ) -> tuple[int, bytes]:
+    ) -> tuple[int, bytes, float]:
         self.asked.append((realm, dict(parameters), dict(headers), posted))
         await asyncio.sleep(0)
-        return self.status, json.dumps({"token": str(len(self.asked)), "expires_in": self.seconds}).encode()
+        return self.status, json.dumps({"token": str(len(self.asked)), "expires_in": self.seconds}).encode(), 0
 
 
 def authorization(server: Server, credentials: Credentials | None = None) -> Authorization:
-    return Authorization("shop/web", credentials, Failures("r.io/shop/web:1", "r.io", 1), server)
+    login = Login(credentials, RefusedLogins()) if credentials else None
+    return Authorization("shop/web", login, Failures("r.io/shop/web:1", "r.io", 1), server)
 
 
 async def test_a_token_is_fetched_with_username_and_password() -> None:
@@ -71,7 +73,7 @@ async def test_the_first_token_request_has_all_scopes() -> None:
 
 async def test_a_login_check_requests_no_scope() -> None:
     server = Server()
-    shown = Authorization("", Credentials("me", "secret"), Failures("", "r.io", 1), server)
+    shown = Authorization("", Login(Credentials("me", "secret"), RefusedLogins()), Failures("", "r.io", 1), server)
     assert await shown.answer([BEARER], "")
     assert "scope" not in server.asked[0][1]
 
@@ -80,10 +82,18 @@ async def test_concurrent_requests_share_one_token_renewal() -> None:
     server = Server()
     shown = authorization(server)
     await shown.answer([BEARER], "")
+    shown.accepted = "Bearer 1"
     renewed = await asyncio.gather(*(shown.answer([BEARER], "Bearer 1") for _ in range(5)))
     assert renewed == [True] * 5
     assert await shown.value() == "Bearer 2"
     assert len(server.asked) == 2
+
+
+async def test_a_new_token_that_is_refused_is_replaced_only_for_another_scope() -> None:
+    shown = authorization(Server())
+    await shown.answer([BEARER], "")
+    assert not await shown.answer([BEARER], "Bearer 1")
+    assert await shown.answer([Challenge("bearer", {**BEARER.parameters, "scope": "other"})], "Bearer 1")
 
 
 async def test_a_token_is_renewed_before_it_expires() -> None:

@@ -1,0 +1,26 @@
+"""Docker's JSON is read as Go reads it."""
+
+import json
+
+import pytest
+
+from flota.model.go_json import IMAGE_CONFIG, read_json
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({"user": "1", "HEALTHCHECK": {"test": ["NONE"]}}, {"User": "1", "Healthcheck": {"Test": ["NONE"]}}),
+        ({"User": "root", "user": "1"}, {"User": "1"}),
+        ({"User": "1", "user": None, "Env": None}, {"User": "1"}),
+        ({"labels": {"user": "a", "User": "b", "c": None}}, {"Labels": {"user": "a", "User": "b", "c": ""}}),
+        ({"Unknown": {"user": 1}, "env": 5}, {"Unknown": {"user": 1}, "Env": 5}),
+    ],
+)
+def test_fields_match_in_any_case_and_keys_of_maps_keep_theirs(given: object, expected: object) -> None:
+    assert read_json(json.dumps({"Config": given}), IMAGE_CONFIG) == {"config": expected}
+
+
+def test_deep_nesting_is_a_value_error() -> None:
+    with pytest.raises(ValueError, match="nested too deeply"):
+        read_json("[" * 100_000)
