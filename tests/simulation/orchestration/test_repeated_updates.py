@@ -16,7 +16,7 @@ from tests.simulation.scenes import on_virtual_time
 CHANGES = {
     "another bad version": lambda spec: spec.task.container.env.append("TRY=2"),
     "a constraint": lambda spec: spec.task.placement.constraints.append("node.id!=none"),
-    "credentials": lambda spec: setattr(spec.task.container, "registry_auth", "e30="),
+    "credentials": lambda spec: setattr(spec.task.container, "registry_auth", "a-login"),
     "the encoding of Docker's client": lambda spec: spec.task.ClearField("resources"),
 }
 

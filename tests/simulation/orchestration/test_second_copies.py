@@ -30,7 +30,7 @@ class Registry:
         pass
 
     async def resolve(self, reference, registry_auth):
-        if registry_auth != "e30=":
+        if registry_auth != "a-login":
             raise PermissionDenied("the login is refused")
         return ResolveImageResponse(digest=reference.partition("@")[2])
 
@@ -116,7 +116,7 @@ async def test_a_private_image_gets_a_second_copy_once_its_service_has_run_it() 
             asked.append((node_id, request.service_id, request.registry_auth))
             holders.put(node_id, PRIVATE)
 
-        task = f'container {{ image: "r.test/app@{DIGEST}" registry_auth: "e30=" }}'
+        task = f'container {{ image: "r.test/app@{DIGEST}" registry_auth: "a-login" }}'
         task += f' placement {{ constraints: "node.id!={excluded.id}" }}'
         web = await world.add(f"replicated {{ replicas: 0 }} task {{ {task} }}", "web")
         replicator = asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep, Registry).run())
@@ -129,7 +129,7 @@ async def test_a_private_image_gets_a_second_copy_once_its_service_has_run_it() 
         assert not world.store.tasks.by("service", web.id)
         assert is_granted(world.store, web.id, DIGEST), "the grant outlasts the tasks"
         await world.edit('task { container { registry_auth: "renewed" } }', "web")
-        for name, host, login in (("anonymous", "r", ""), ("refused", "r", "bad"), ("elsewhere", "other", "e30=")):
+        for name, host, login in (("anonymous", "r", ""), ("refused", "r", "bad"), ("elsewhere", "other", "a-login")):
             task = f'container {{ image: "{host}.test/app@{DIGEST}" registry_auth: "{login}" }}'
             other = await world.add(f"replicated {{ replicas: 1 }} task {{ {task} }}", name)
             await asyncio.sleep(30)

@@ -644,7 +644,7 @@ async def test_a_one_shot_service_of_an_earlier_release_becomes_a_job_with_its_n
 async def test_a_one_shot_service_does_not_run_again_for_new_credentials_or_without_its_dependents():
     async with followed(1, Migrating) as world:
         await world.deploy(migrated("no restart", 1))
-        await world.edit('task { container { registry_auth: "e30=" } }', "shop_migrate")
+        await world.edit('task { container { registry_auth: "a-login" } }', "shop_migrate")
         with pytest.raises(FlotaError, match='nothing awaits needs restart: "no"'):
             await world.deploy(file(migrate=app(1), web=app(2)))
         await world.deploy(file(migrate=app(1, restart="no"), web=app(2)))

@@ -52,10 +52,10 @@ async def test_the_file_that_an_operator_sees_has_no_password_and_deploys_withou
 
 async def test_a_service_that_is_added_gets_the_stacks_login_for_its_registry(site: Site) -> None:
     await site.deploy(WEB)
-    await change(site, "shop_web", task={"container": {"registry_auth": "e30="}})
+    await change(site, "shop_web", task={"container": {"registry_auth": "a-login"}})
     await site.deploy(f'{WEB}  db: {{<<: *quick, image: "shop/db:1"}}\n  other: {{<<: *quick, image: "r.test/a:1"}}\n')
     logins = [site.daemon.cluster.service(name).spec.task.container.registry_auth for name in ("shop_db", "shop_other")]
-    assert logins == ["e30=", ""]
+    assert logins == ["a-login", ""]
 
 
 async def test_the_editor_warns_of_another_tag_but_not_of_a_newer_digest(site: Site) -> None:

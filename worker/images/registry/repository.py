@@ -198,16 +198,21 @@ class Repository:
         transport = await self._transport(endpoint)
         try:
             return await ask(transport)
-        except (PullRefused, LoginLimited) as refusal:
+        except (PullRefused, LoginLimited) as error:
             if transport.login is None:
                 raise
-            anonymous = await self._stack.enter_async_context(transport.anonymous())
-            try:
-                result = await ask(anonymous)
-            except FlotaError as error:
-                if transport.login.insist():
+            refusal = error
+        anonymous = await self._stack.enter_async_context(transport.anonymous())
+        try:
+            result = await ask(anonymous)
+        except FlotaError as error:
+            if transport.login.insist():
+                try:
                     return await ask(transport)
-                raise (refusal if isinstance(error, PullRefused | ImageNotFound) else error) from None
+                except (PullRefused, LoginLimited) as own:
+                    refusal = own
+            # The answer to the login says more than an anonymous refusal, but must not hide a pull limit.
+            raise (refusal if isinstance(error, PullRefused | ImageNotFound) else error) from None
         self._open[endpoint] = anonymous
         return result
 

@@ -1,5 +1,7 @@
 """Who reads the passwords of volumes and collectors, and whose registry login a service gets."""
 
+import base64
+
 import pytest
 
 from flota.manager.access.redaction import shown
@@ -19,7 +21,7 @@ SHARE = volume(
     "volume_driver { options { key: 'o' value: 'password=hunter2' } options { key: 'device' value: '//nas/a' } }",
 )
 COLLECTOR = log("loki", "loki-url", "https://shop:hunter2@logs.test/")
-FIRST, SECOND = "e30=", "eyB9"
+FIRST, SECOND = "a-login", "another-login"
 
 
 def login(value):
@@ -181,3 +183,19 @@ async def test_a_new_service_gets_only_a_login_that_its_author_could_use(swarm, 
     await swarm.create("", "web", lender + login(FIRST), "shop")
     new = spec("new", f"task {{ container {{ image: '{image}' }} }}", stack)
     assert stack_login(swarm.store.trial(), act_as(swarm, user), new) == wanted
+
+
+@pytest.mark.parametrize(
+    ("sent", "replaces"),
+    [
+        ("{}", False),
+        ("null", False),
+        ('{"serveraddress": "example.com", "username": "", "password": null}', False),
+        ('{"Username": "ann", "Password": "secret"}', True),
+    ],
+)
+async def test_only_credentials_replace_a_stored_login(swarm, sent, replaces):
+    header = base64.b64encode(sent.encode()).decode()
+    await swarm.create("", "web", login(FIRST), "shop")
+    await swarm.update("", "web", login(header))
+    assert swarm.cluster.service("web").spec.task.container.registry_auth == (header if replaces else FIRST)

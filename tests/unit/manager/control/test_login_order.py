@@ -14,8 +14,8 @@ from flota.v1.users_pb2 import UserRole
 @pytest.mark.parametrize(
     ("stack", "image", "login", "tried"),
     [
-        ("bank", "r.test/app:2", "own", ["own", "e30="]),
-        ("bank", "r.test/app:2", "", ["e30="]),
+        ("bank", "r.test/app:2", "own", ["own", "a-login"]),
+        ("bank", "r.test/app:2", "", ["a-login"]),
         ("bank", "other.test/app:2", "", [""]),
         ("shop", "r.test/app:2", "own", ["own"]),
     ],
@@ -28,7 +28,7 @@ async def test_the_order_of_logins(swarm, stack, image, login, tried, error):
         logins.append(auth)
         raise error("refused")
 
-    await swarm.create("", "bank_web", "task { container { image: 'r.test/app:1' registry_auth: 'e30=' } }", "bank")
+    await swarm.create("", "bank_web", "task { container { image: 'r.test/app:1' registry_auth: 'a-login' } }", "bank")
     control = swarm.cluster.control
     control._operations.registry = SimpleNamespace(resolve=resolve)
     set_caller(Caller(Kind.CALLER_USER, user="ben", user_role=UserRole.USER_ROLE_OPERATOR, stacks=frozenset({stack})))

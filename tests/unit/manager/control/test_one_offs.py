@@ -190,7 +190,9 @@ async def test_a_debug_image_is_subject_to_the_image_policies(swarm, web):
 
 
 async def test_a_debug_task_gets_no_variables_and_no_login_for_another_registry(swarm):
-    await swarm.create("ben", "web", "task { container { env: 'A=1' registry_auth: 'e30=' capability_drop: 'ALL' } }")
+    await swarm.create(
+        "ben", "web", "task { container { env: 'A=1' registry_auth: 'a-login' capability_drop: 'ALL' } }"
+    )
     await swarm.cluster.add_task("web", 1, "m1")
     container = (await debug(swarm)).spec.container
     assert (container.env, container.registry_auth, container.capability_drop) == ([], "", ["ALL"])

@@ -87,3 +87,12 @@ async def test_a_missing_helper_is_reported(tmp_path: Path, monkeypatch: pytest.
     with pytest.raises(Unavailable, match="docker-credential-nowhere of this manager: No such file"):
         await helpers.credentials(IMAGE)
     await helpers.close()
+
+
+async def test_docker_hubs_login_is_found_under_any_name_and_spelling(helper: Path) -> None:
+    write(helper, """[ "$host" = https://index.docker.io/v1/ ] && echo '{"username": "me", "secret": "s"}' """)
+    helpers = Helpers({"index.docker.io": "cloud"})
+    for image in ("team/app", "registry-1.docker.io/team/app"):
+        assert decoded(await helpers.credentials(image))["password"] == "s"
+    assert await helpers.credentials(IMAGE) == ""
+    await helpers.close()
