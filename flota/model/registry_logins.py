@@ -69,7 +69,7 @@ def header_entry(registry_auth: str, shape: Any = LOGIN) -> dict[str, Any]:
     except ValueError:
         entry = None
     if not isinstance(entry, dict):
-        raise ValueError("it is not base64 of a JSON object")
+        raise ValueError("base64 of a JSON object is needed")
     return entry
 
 

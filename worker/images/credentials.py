@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from flota.model.registry_logins import login_of_header
 from flota.rpc.errors import InvalidArgument
 
-_FORM = "base64 of a JSON object with username and password, or identitytoken, is needed"
-
 
 @dataclass(frozen=True)
 class Credentials:
@@ -38,4 +36,4 @@ def credentials(registry_auth: str) -> Credentials | None:
     try:
         return Credentials.of(login_of_header(registry_auth))
     except ValueError as error:
-        raise InvalidArgument(f"invalid registry_auth: {error}; {_FORM}") from None
+        raise InvalidArgument(f"invalid registry_auth: {error}") from None

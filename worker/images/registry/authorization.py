@@ -37,7 +37,7 @@ class Authorization:
     ) -> None:
         self._usual = f"repository:{path}:pull" if path else ""
         self._scopes = tuple(scopes)
-        self._login = login
+        self.login = login
         self._failures = failures
         self._ask = ask
         self._value = ""
@@ -65,7 +65,7 @@ class Authorization:
 
         Raises PullRefused, RegistryUnavailable.
         """
-        known = self._login and self._login.credentials
+        known = self.login and self.login.credentials
         async with self._changing:
             if self._value != used:
                 # Another request has renewed the header meanwhile.
@@ -92,7 +92,7 @@ class Authorization:
         )
 
     async def _get_token(self, challenge: Challenge) -> None:
-        login, asked = self._login, challenge.parameters
+        login, asked = self.login, challenge.parameters
         known = login.credentials if login else None
         self.challenge, self._renew_at = challenge, 0.0
         scope = " ".join(self._scopes) or asked.get("scope") or self._usual

@@ -126,10 +126,9 @@ class Transport:
         other = Transport(self._endpoint, None, self.failures, self._limit, self._threads)
         other._base, other._is_second_try = self._base, True
         for origin, known in self._authorizations.items():
-            other._authorizations[origin] = Authorization(
-                self._endpoint.path, None, self.failures, other._ask_for_token
-            )
-            other._authorizations[origin].challenge = known.challenge
+            if known.login is not None:
+                made = Authorization(self._endpoint.path, None, self.failures, other._ask_for_token)
+                made.challenge, other._authorizations[origin] = known.challenge, made
         return other
 
     async def __aenter__(self) -> "Transport":
