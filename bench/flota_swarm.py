@@ -35,6 +35,7 @@ from flota.v1.specs_pb2 import (
     TaskSpec,
 )
 from flota.v1.types_pb2 import (
+    NODE_TUNNELS_REQUIRED,
     TASK_STATE_RUNNING,
     Annotations,
     Driver,
@@ -100,6 +101,8 @@ class FlotaSwarm:
 
     def init(self) -> None:
         request = InitRequest(advertise_address=self._nodes[0].address)
+        # Docker Swarm, with which the figures are compared, sends clear text.
+        request.spec.node_tunnels = NODE_TUNNELS_REQUIRED
         answer = LocalStub(self._channels[0]).Init(request, timeout=_LIMIT)
         self._tokens, self._leader = answer.tokens, answer.address
 

@@ -85,7 +85,7 @@ def create_cluster(
         data_path_port=init.data_path_port or DEFAULT_DATA_PATH_PORT,
         feature_level=LEVEL,
     )
-    cluster.spec.node_tunnels = cluster.spec.node_tunnels or NodeTunnels.NODE_TUNNELS_REQUIRED
+    cluster.spec.node_tunnels = cluster.spec.node_tunnels or NodeTunnels.NODE_TUNNELS_ALWAYS
     cluster.spec.volume_on_loss = cluster.spec.volume_on_loss or OnLoss.ON_LOSS_WAIT
     cluster.spec.ca.signing_certificate = cluster.spec.ca.signing_key = b""
     cluster.root_ca.certificate = root_pem

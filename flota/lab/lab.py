@@ -176,6 +176,7 @@ class Lab:
         *,
         command: Sequence[str] = (),
         heartbeat: float = 0,
+        encrypts: bool = True,
         subnet: str = "",
         sites: Sequence[str] = (),
         furnish: Callable[[Path], None] | None = None,
@@ -187,6 +188,7 @@ class Lab:
         - `load`: images for every node, in addition to busybox:latest.
         - `command`: runs on each node instead of flota's daemon. No images are loaded and no swarm is formed.
         - `heartbeat`: the swarm's period in seconds, or 0 for the default. A node that misses three is DOWN.
+        - `encrypts`: False does what `swarm init --no-encrypt-networks` does.
         - `subnet`: a /24 of 198.18.0.0/15; by default a free one.
         - `sites`: put the nodes on a simulated Internet instead, or behind routers: "nat=w1,w2", "home=w3".
         - `furnish`: populates the nodes' disks, which are subdirectories of its argument named after the nodes. No
@@ -218,7 +220,7 @@ class Lab:
                 lab._boot(list(lab.nodes), boot, forked=forked and not command)
             say(f"{len(lab.nodes)} nodes are up {f'in {len(lab.sites)} sites' if sites else f'on {plan.subnet}'}")
             if not command and furnish is None:
-                lab._form(load, swarm, heartbeat, say)
+                lab._form(load, swarm, heartbeat, say, encrypts)
             switch.go()
         except BaseException as error:
             # Attach the logs now, because `down` deletes them.
@@ -422,7 +424,9 @@ class Lab:
 
         return Member(node.name, node.address, node.host, node.name.startswith("m"))
 
-    def _form(self, load: Sequence[Path], swarm: bool, heartbeat: float, say: Callable[[str], None]) -> None:
+    def _form(
+        self, load: Sequence[Path], swarm: bool, heartbeat: float, say: Callable[[str], None], encrypts: bool = True
+    ) -> None:
         # Imported here: it takes a tenth of a second (gRPC, messages), during which the nodes boot.
         from flota.lab import swarm_setup
 
@@ -431,4 +435,4 @@ class Lab:
         with tempfile.TemporaryDirectory(prefix="images-", dir=layout.run_directory(self.name)) as folder:
             archive = Path(folder) / f"{busybox.REFERENCE}.tar"
             busybox.write_archive(archive)
-            asyncio.run(swarm_setup.form(self.name, members, [archive, *load], swarm, heartbeat, say))
+            asyncio.run(swarm_setup.form(self.name, members, [archive, *load], swarm, heartbeat, encrypts, say))

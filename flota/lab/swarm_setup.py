@@ -20,7 +20,7 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.local_pb2 import AgentStatusRequest, InfoRequest, InfoResponse, InitRequest, JoinRequest, LoadImageRequest
 from flota.v1.local_pb2_grpc import AgentStub, LocalStub
 from flota.v1.objects_pb2 import ManagerStatus
-from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_STATE_READY
+from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_STATE_READY, NODE_TUNNELS_REQUIRED
 
 _LIMIT_SECONDS = 200.0
 _BACK_SECONDS = 60.0
@@ -43,6 +43,7 @@ async def form(
     images: Sequence[Path],
     swarm: bool,
     heartbeat: float,
+    encrypts: bool,
     say: Callable[[str], None],
 ) -> None:
     """Load images; with `swarm`, init on the first member, join the others, wait until all are READY.
@@ -57,7 +58,7 @@ async def form(
             loading = asyncio.gather(*(_load(lab, member, channels[member.name], images) for member in members))
             try:
                 if swarm:
-                    await _join(lab, members, channels, heartbeat)
+                    await _join(lab, members, channels, heartbeat, encrypts)
                     say(f"{members[0].name} began the swarm, {_names(members[1:])} joined it")
                 await loading
                 say(f"every node has the images {', '.join(map(_image_name, images))}")
@@ -162,11 +163,13 @@ async def _parts(file: Path) -> AsyncIterator[LoadImageRequest]:
 
 
 async def _join(
-    lab: str, members: Sequence[Member], channels: Mapping[str, grpc.aio.Channel], heartbeat: float
+    lab: str, members: Sequence[Member], channels: Mapping[str, grpc.aio.Channel], heartbeat: float, encrypts: bool
 ) -> None:
     first, *others = members
     await until_up(lab, first, channels[first.name])
     init = InitRequest(advertise_address=first.address)
+    if not encrypts:
+        init.spec.node_tunnels = NODE_TUNNELS_REQUIRED
     if heartbeat:
         init.spec.dispatcher.heartbeat_period.FromMilliseconds(round(heartbeat * 1000))
     try:

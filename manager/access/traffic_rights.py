@@ -15,7 +15,7 @@ from flota.manager.access.permissions import (
 )
 from flota.manager.store import Transaction
 from flota.model.networks.node_ports import NODE_PORTS
-from flota.model.networks.node_reach import TUNNEL_PORT, has_tunnels, is_inside
+from flota.model.networks.node_reach import TUNNEL_PORT, has_tunnels, is_plain
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.dashboard import host_of
@@ -39,7 +39,8 @@ def _vital_ports(tx: Transaction, manager_addresses: Iterable[str]) -> dict[_Por
 
 
 def _uses_tunnels(tx: Transaction) -> bool:
-    return any(has_tunnels(one.spec.node_tunnels) for one in tx.clusters) and not all(map(is_inside, tx.nodes))
+    policies = (one.spec.node_tunnels for one in tx.clusters)
+    return any(has_tunnels(one) and not is_plain(node, one) for one in policies for node in tx.nodes)
 
 
 def _new_ports(spec: ServiceSpec, before: ServiceSpec | None) -> list[PortConfig]:

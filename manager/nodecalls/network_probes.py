@@ -9,7 +9,7 @@ from flota.manager.dispatcher.networks.wan_nodes import vtep_of
 from flota.manager.ipam.networks import FIRST_VNI
 from flota.manager.store import ReadTables
 from flota.model.networks.network_options import ENCRYPTED_OPTION
-from flota.model.networks.node_reach import data_path_of, is_hidden, is_inside
+from flota.model.networks.node_reach import data_path_of, is_hidden, is_inside, requires_tunnels
 from flota.model.task_states import is_ready
 from flota.specs.networks.required_tunnels import are_apart
 from flota.v1.checks_pb2 import CheckedPath, CheckedTrial, HeldTrial, HoldTrialRequest
@@ -94,7 +94,7 @@ def may_probe(node: Node, target: Node, tunnels: NodeTunnels.ValueType) -> bool:
     if node.id == target.id or not data_path_of(target):
         return False
     has_keys = all(one.description.reach.HasField("key") for one in (node, target))
-    return is_open(target, node) or (has_keys and tunnels == NodeTunnels.NODE_TUNNELS_REQUIRED)
+    return is_open(target, node) or (has_keys and requires_tunnels(tunnels))
 
 
 def is_open(target: Node, to: Node) -> bool:

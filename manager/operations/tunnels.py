@@ -1,7 +1,8 @@
 """Checks whether the tunnels between nodes can be turned on."""
 
 from flota.manager.store import Transaction
-from flota.model.networks.node_reach import has_tunnels, is_inside
+from flota.model import features
+from flota.model.networks.node_reach import has_tunnels, is_plain, requires_tunnels
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.node_names import node_name
 from flota.v1.types_pb2 import NodeTunnels
@@ -15,8 +16,12 @@ def check_tunnels(tx: Transaction, wanted: NodeTunnels.ValueType, before: NodeTu
     """
     if wanted in (NodeTunnels.NODE_TUNNELS_UNSPECIFIED, before):
         return
+    if wanted == NodeTunnels.NODE_TUNNELS_ALWAYS:
+        tx.check_feature(features.TUNNELS_ALWAYS)
+    elif not has_tunnels(wanted) or requires_tunnels(before):
+        return
     nodes = [node for node in tx.nodes if node.description.engine.version]
-    if not has_tunnels(wanted) or before == NodeTunnels.NODE_TUNNELS_REQUIRED or all(map(is_inside, nodes)):
+    if len(nodes) < 2 or all(is_plain(node, wanted) for node in nodes):
         return
     lacking = sorted(node_name(node) for node in nodes if not node.description.reach.HasField("key"))
     if lacking:

@@ -103,6 +103,11 @@ class OwnKeys:
     def newest(self) -> OwnKey:
         return self.keys[-1]
 
+    @property
+    def next_port(self) -> int:
+        """The UDP port of the key that `announce` adds."""
+        return PORTS[(self.newest.generation + 1) % 2]
+
     def announce(self, now: float) -> "OwnKeys":
         """Return these keys plus a new one. Valid only while there is a single key."""
         assert len(self.keys) == 1

@@ -34,6 +34,8 @@ class Underlay:
     ways: Mapping[str, str] = field(default_factory=dict)
     wan_mtu: int = 0
     alias: str = ""
+    # See WanNode.neighbour.
+    is_neighbour: bool = False
     # Real addresses of other nodes that fall within the tunnels' address range. None until the first full assignment.
     lookalikes: frozenset[str] | None = None
     # See NetworkPeer.node_mac_suffix.

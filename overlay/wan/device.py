@@ -31,12 +31,11 @@ from flota.overlay.kernel.links import (
 )
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.own_addresses import source_toward
+from flota.overlay.wan import knocks
 from flota.overlay.wan.links import Seen, Setting
 from flota.overlay.wireguard.programs import KERNEL, STDIN, Programs, run, write_secret
 from flota.v1.types_pb2 import TunnelKey
 
-# The keepalive interval in seconds. It keeps a router's NAT mapping open while no worker sends probes.
-_KEEPALIVE = 25
 _DISCARD_PORT = 9
 _PEERS_AT_ONCE = 200
 
@@ -152,22 +151,25 @@ class WanDevice:
         with RouteSocket() as node:
             node.send([link_removal(self.name)])
         self._programs.end(self.name)
+        knocks.remove()
 
 
 def peers_in(dump: str, now: float) -> dict[bytes, Seen]:
     """Parse the output of `wg show DEVICE dump`. `now` is in seconds since the epoch."""
     found = {}
     for line in dump.splitlines()[1:]:
-        key, _, endpoint, allowed, handshake, received, *_ = line.split("\t")
+        key, _, endpoint, allowed, handshake, received, sent, keepalive = line.split("\t")
         age = now - int(handshake) if int(handshake) else math.inf
-        found[base64.b64decode(key)] = Seen(frozenset(allowed.split(",")), age, int(received), endpoint)
+        found[base64.b64decode(key)] = Seen(
+            frozenset(allowed.split(",")), age, int(received), endpoint, int(sent), int(keepalive.replace("off", "0"))
+        )
     return found
 
 
 def _words(setting: Setting) -> list[str]:
     endpoint = ["endpoint", setting.endpoint] if setting.endpoint else []
-    allowed = ",".join(sorted(setting.allowed))
-    return ["peer", _text(setting.key), *endpoint, "persistent-keepalive", str(_KEEPALIVE), "allowed-ips", allowed]
+    allowed = ["allowed-ips", ",".join(sorted(setting.allowed))] if setting.allowed else []
+    return ["peer", _text(setting.key), *endpoint, "persistent-keepalive", str(setting.keepalive), *allowed]
 
 
 def _addresses(node_id: str, version: int) -> tuple[str, str]:

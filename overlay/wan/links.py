@@ -3,6 +3,9 @@
 Every pair of nodes tries a direct tunnel, first at the private address. Only a handshake can distinguish a neighbour
 from a remote machine with the same subnet. WireGuard roams to the source of a peer's packets, so an endpoint is set
 only while the peer is unreachable. Until a peer is reachable, its traffic goes through the relay.
+
+Two neighbours (WanNode.neighbour) have one way only, so there is nothing to find out. Their tunnel is silent while it
+is unused, and the idle work of a node does not grow with the swarm.
 """
 
 import math
@@ -32,6 +35,14 @@ _FIRST_TRY, _TRY = 1.0, 11.0
 # a packet from the peer arrives over the public path at the same time.
 _PRIVATE_RETRIES = 3
 _INTERNET_MTU = 1500
+# The keepalive interval in seconds. It keeps a router's NAT mapping or a firewall's state while no worker sends probes.
+KEEPALIVE = 25
+# Seconds between steps while a new peer is about to answer, and while a neighbour's handshake is unanswered.
+_SETTLING_PAUSE, _HANDSHAKE_PAUSE = 0.25, 0.5
+# A step reads every peer, so the seconds between idle steps grow with the number of neighbours, within these limits.
+_PAUSE_PER_NEIGHBOUR, _MIN_PAUSE, _MAX_PAUSE = 0.1, 1.5, 10.0
+# The number of neighbours at which a node knocks (knocks.py). One of them may be down.
+_KNOCKED = 2
 # Received byte counts that indicate only one to three handshake initiations (WireGuard's paper, section 5.4.2). Short
 # data messages cannot match, because their sizes are multiples of 16.
 _ONLY_ATTEMPTS = (148, 296, 444)
@@ -39,22 +50,25 @@ _ONLY_ATTEMPTS = (148, 296, 444)
 
 @dataclass(frozen=True)
 class Seen:
-    """A peer's state in WireGuard. `handshake_age` is in seconds (infinite before the first), `received` in bytes."""
+    """A peer's state in WireGuard. `handshake_age` is in seconds (infinite before the first); counts are bytes."""
 
     allowed: frozenset[str] = frozenset()
     handshake_age: float = math.inf
     received: int = 0
     endpoint: str = ""
+    sent: int = 0
+    keepalive: int = KEEPALIVE
 
 
 @dataclass(frozen=True)
 class Setting:
-    """A peer's WireGuard settings. An empty `endpoint` is left unchanged. `anew` forces an immediate handshake."""
+    """A peer's WireGuard settings. An empty `endpoint` or `allowed` stays. `anew` allows an immediate handshake."""
 
     key: bytes
     allowed: frozenset[str]
     endpoint: str = ""
     anew: bool = False
+    keepalive: int = KEEPALIVE
 
 
 @dataclass
@@ -62,6 +76,9 @@ class _Link:
     # All times are monotonic seconds.
     began: float
     received: int = 0
+    sent: int = 0
+    # Since when this node has tried to begin a session without hearing anything.
+    unanswered_since: float = math.inf
     last_received: float = -math.inf
     endpoints: tuple[str, ...] = ()
     attempts: int = 0
@@ -98,7 +115,11 @@ def endpoints_of(own: WanNode, peer: WanNode) -> tuple[str, ...]:
     may_be_near = all(one.local_address and is_private(one.local_address) for one in (own, peer))
     near = peer.local_address if may_be_near and peer.local_address != own.local_address else ""
     hosts = dict.fromkeys(filter(None, (near, peer.open_address)))
-    return tuple(f"[{host}]:{peer.key.port}" if ":" in host else f"{host}:{peer.key.port}" for host in hosts)
+    return tuple(_endpoint(host, peer) for host in hosts)
+
+
+def _endpoint(host: str, peer: WanNode) -> str:
+    return f"[{host}]:{peer.key.port}" if ":" in host else f"{host}:{peer.key.port}"
 
 
 def _may_share_network(own: WanNode, peer: WanNode) -> bool:
@@ -114,6 +135,11 @@ class Links:
     own: WanNode | None = None
     # All nodes that get a tunnel: the far nodes and the relay.
     peers: dict[str, WanNode] = field(default_factory=dict)
+    # Whether neighbours can begin a handshake with this node. Otherwise it keeps its firewall open with keepalives.
+    is_port_open: bool = False
+    _neighbours: dict[str, WanNode] = field(default_factory=dict)
+    # The neighbours that need one probe, to begin a session.
+    _greeted: list[str] = field(default_factory=list)
     _far: dict[str, WanNode] = field(default_factory=dict)
     _relay: WanNode | None = None
     _links: dict[bytes, _Link] = field(default_factory=dict)
@@ -127,33 +153,41 @@ class Links:
         if self._far and self._relay is not None:
             self.peers |= nodes if self._relay.id == node_id else {self._relay.id: self._relay}
             self.peers.pop(node_id, None)
+        self._neighbours = {one.id: one for one in self.peers.values() if one.neighbour and own and own.neighbour}
 
     def observe(self, seen: Mapping[bytes, Seen], now: float) -> None:
         """Update the links from WireGuard's peer state, which is keyed by public key."""
         self._links = {key: link for key, link in self._links.items() if key in seen}
         for key, one in seen.items():
-            link = self._links.setdefault(key, _Link(now))
+            link = self._links.setdefault(key, _Link(now, sent=one.sent))
             # Ignore handshake attempts, which also count as received. A peer that sends only those cannot receive from
             # us.
             grown = one.received - link.received
             if grown > 0 and grown not in _ONLY_ATTEMPTS and one.handshake_age < SESSION_LIFE:
                 link.last_received, link.last_endpoint = now, one.endpoint
-            link.received = one.received
+            if one.handshake_age < SESSION_LIFE:
+                link.unanswered_since = math.inf
+            elif one.sent > link.sent and (grown > 0 or link.unanswered_since == math.inf):
+                link.unanswered_since = now
+            link.received, link.sent = one.received, one.sent
 
     def settings(self, seen: Mapping[bytes, Seen], now: float) -> tuple[list[Setting], list[bytes]]:
         """Return the required WireGuard changes: peer settings, and the keys of the peers to remove."""
-        changes = []
+        changes, self._greeted = [], []
         for peer in self.peers.values():
             key = peer.key.public_key
             observed = seen.get(key)
             link = self._links.setdefault(key, _Link(now))
+            if peer.id in self._neighbours:
+                changes += self._neighbour_settings(peer, link, observed, now)
+                continue
             endpoint = self._next_endpoint(peer, link, now)
             allowed = self._allowed(peer, now)
             if observed is not None and observed.handshake_age < SESSION_LIFE and link.is_unreachable(now):
                 # Reset the session. Otherwise the peer could keep receiving from us, and stay on a one-way tunnel.
                 changes.append(Setting(key, allowed, endpoint or link.last_endpoint, anew=True))
                 link.received = 0
-            elif observed is None or endpoint or observed.allowed != allowed:
+            elif observed is None or endpoint or (observed.allowed, observed.keepalive) != (allowed, KEEPALIVE):
                 is_second = (
                     bool(endpoint)
                     and link.attempts == 2
@@ -163,6 +197,47 @@ class Links:
                 changes.append(Setting(key, allowed, endpoint, anew=is_second))
         return changes, sorted(seen.keys() - {peer.key.public_key for peer in self.peers.values()})
 
+    def _neighbour_settings(self, peer: WanNode, link: _Link, observed: Seen | None, now: float) -> list[Setting]:
+        """WireGuard repeats a handshake only after five seconds. A peer that is added anew tries at its next packet."""
+        assert self.own is not None
+        endpoint, allowed = _endpoint(peer.vtep, peer), self._allowed(peer, now)
+        keepalive = 0 if self.is_port_open else KEEPALIVE
+        round_trip = (self.own.round_trip_ms + peer.round_trip_ms) / 1000
+        anew = now - link.unanswered_since >= _HANDSHAKE_PAUSE + 2 * round_trip
+        # The peer may still send with a session that this node has lost.
+        if observed is None or (anew and observed.handshake_age < math.inf):
+            self._greeted.append(peer.id)
+        if anew:
+            link.received, link.sent, link.unanswered_since, link.tried = 0, 0, math.inf, now
+        elif observed is not None and observed.allowed == allowed:
+            if (observed.keepalive, link.endpoints) == (keepalive, (endpoint,)):
+                return []
+            # WireGuard loses packets while it replaces the addresses.
+            allowed = frozenset()
+        link.endpoints = (endpoint,)
+        return [Setting(peer.key.public_key, allowed, endpoint, anew, keepalive)]
+
+    def probed(self) -> list[str]:
+        """Return the nodes to probe after the last `settings` were applied."""
+        return [*self._greeted, *(one for one in self.peers if one not in self._neighbours)]
+
+    def knocked(self) -> list[str]:
+        """Return the addresses of the neighbours that follow this node in the ring of their IDs."""
+        own = self.own.id if self.own is not None else ""
+        ring = sorted(self._neighbours, key=lambda one: (one < own, one))
+        return [self._neighbours[one].vtep for one in ring[:_KNOCKED]]
+
+    def pause(self, now: float) -> float:
+        """Return the seconds until the next step."""
+        if self.is_settling(now):
+            return _SETTLING_PAUSE
+        links = filter(None, (self._links.get(one.key.public_key) for one in self._neighbours.values()))
+        if any(link.unanswered_since < math.inf or now - link.tried < PROBE_EVERY for link in links):
+            return _HANDSHAKE_PAUSE
+        if len(self._neighbours) < len(self.peers):
+            return PROBE_EVERY
+        return min(max(_PAUSE_PER_NEIGHBOUR * len(self.peers), _MIN_PAUSE), _MAX_PAUSE)
+
     def ways(self, now: float) -> dict[str, str]:
         """Map each node that is reached through a tunnel to its tunnel address."""
         if self.own is None:
@@ -171,11 +246,12 @@ class Links:
         return {one.id: tunnel_address_of(one.id, version) for one in self._far.values() if self._is_used(one, now)}
 
     def unreached(self, now: float) -> list[str]:
-        """Return the nodes that are unreachable although they have a public address."""
+        """Return the probed nodes that are unreachable although they have a public address."""
         unreachable = (
             peer.id
             for peer in self.peers.values()
             if peer.open_address
+            and peer.id not in self._neighbours
             and (link := self._links.get(peer.key.public_key)) is not None
             and link.is_unreachable(now)
         )
@@ -208,7 +284,12 @@ class Links:
         if peer.relay:
             # WireGuard chooses the longest prefix, so the relay gets all addresses that no other peer has.
             allowed.add(TUNNEL_RANGES[version])
-        elif self._relay is None or self._relay.id == self.own.id or self._is_reachable(peer, now):
+        elif (
+            self._relay is None
+            or self._relay.id == self.own.id
+            or peer.id in self._neighbours
+            or self._is_reachable(peer, now)
+        ):
             allowed.add(f"{tunnel_address_of(peer.id, version)}/{32 if version == 4 else 128}")
         return frozenset(allowed)
 

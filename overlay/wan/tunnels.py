@@ -1,9 +1,10 @@
 """Manages the tunnels between nodes on the event loop. links.py decides, and device.py configures WireGuard.
 
-A swarm in one private network has no tunnels, and so needs no device, process or timer.
+A node without peers needs no device, process or timer.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -18,12 +19,10 @@ from flota.overlay.errors import OverlayError
 from flota.overlay.kernel.own_addresses import ELSEWHERE, source_toward
 from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import KernelThread
+from flota.overlay.wan import knocks
 from flota.overlay.wan.device import WanDevice
-from flota.overlay.wan.links import PROBE_EVERY, Links, wan_mtu
+from flota.overlay.wan.links import Links, wan_mtu
 from flota.v1.objects_pb2 import NodeReach
-
-# Seconds between polls while a new peer is about to answer.
-_SOON = 0.25
 
 
 class Wan:
@@ -51,6 +50,7 @@ class Wan:
         self._links = Links()
         self._device: WanDevice | None = None
         self._unreached: list[str] = []
+        self._knocked_at = -math.inf
         # The last routing result: (node address, local address, `leads_to_managers`).
         self._routed = ("", "", False)
         self._wake = asyncio.Event()
@@ -113,7 +113,7 @@ class Wan:
             self._wake.clear()
             with applying("the tunnels between nodes"):
                 await self._step()
-            pause = _SOON if self._links.is_settling(time.monotonic()) else PROBE_EVERY
+            pause = self._links.pause(time.monotonic())
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause if self._links.peers else None):
                     await self._wake.wait()
@@ -139,19 +139,24 @@ class Wan:
     async def _sync_device(self, device: WanDevice, node_id: str, version: int) -> None:
         if await self._kernel.call(device.require, node_id, version, self._underlay.wan_mtu, list(self._links.peers)):
             self._device_changed()
+        if time.monotonic() - self._knocked_at >= knocks.KNOCK_EVERY and (addresses := self._links.knocked()):
+            self._knocked_at = time.monotonic()
+            self._links.is_port_open = await self._kernel.call(knocks.was_knocked_at)
+            await self._kernel.call(knocks.knock, addresses)
         seen = await self._kernel.call(device.peers)
         now = time.monotonic()
         self._links.observe(seen, now)
         settings, gone = self._links.settings(seen, now)
         if settings or gone:
             await self._kernel.call(device.change, settings, gone)
-        await self._kernel.call(device.probe, list(self._links.peers))
+        if probed := self._links.probed():
+            await self._kernel.call(device.probe, probed)
 
     def _update_underlay(self) -> None:
         underlay, own = self._underlay, self._links.own
         ways = self._links.ways(time.monotonic())
         alias = own.vtep if own is not None and own.vtep == tunnel_address_of(own.id, version_of(own.vtep)) else ""
-        now = ways, alias, wan_mtu(self._model.wan_nodes)
-        if now != (underlay.ways, underlay.alias, underlay.wan_mtu):
-            underlay.ways, underlay.alias, underlay.wan_mtu = now
+        now = ways, alias, wan_mtu(self._model.wan_nodes), own is not None and own.neighbour
+        if now != (underlay.ways, underlay.alias, underlay.wan_mtu, underlay.is_neighbour):
+            underlay.ways, underlay.alias, underlay.wan_mtu, underlay.is_neighbour = now
             self._ways_changed()

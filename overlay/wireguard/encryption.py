@@ -56,6 +56,8 @@ class Encryption:
             self._change_keys,
             lambda: kernel.call(self._tunnels.repair),
             self.newest_is_known,
+            lambda: kernel.call(self._tunnels.is_next_port_taken),
+            lambda: self._tunnels.is_up,
             life=life,
             settle=settle,
         )
@@ -127,10 +129,15 @@ class Encryption:
         )
 
     def _needs_way(self, node_id: str) -> bool:
-        """Whether the encrypted tunnel to a node must run inside the WAN tunnel. Two public nodes connect directly."""
+        """Whether the encrypted tunnel to a node must run inside the WAN tunnel.
+
+        Two public nodes connect directly, and so do two neighbours.
+        """
         if node_id not in self._underlay.ways:
             return False
         node = self._model.wan_nodes[node_id]
+        if node.neighbour and self._underlay.is_neighbour:
+            return False
         is_public = not self._underlay.is_translated and not is_private(self._underlay.address)
         return not (is_public and node.local_address == node.vtep and not is_private(node.vtep))
 

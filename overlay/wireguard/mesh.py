@@ -24,6 +24,7 @@ from pathlib import Path
 
 import structlog
 
+from flota.base.processes.port_holders import is_bound
 from flota.base.wall_time import wall_time
 from flota.overlay.addresses import VXLAN_OVERHEAD, version_of
 from flota.overlay.desired.tunnel_keys import (
@@ -199,6 +200,10 @@ class Tunnels:
             shown = run(["wg", "show", self._name(own), "latest-handshakes"])
         pairs = (line.split() for line in shown.splitlines())
         return {base64.b64decode(key): float(when) for key, when in pairs}
+
+    def is_next_port_taken(self) -> bool:
+        """Whether another program, usually a VPN, has the port that the next key needs."""
+        return is_bound(self.keys.next_port, "udp")
 
     def change(self, keys: OwnKeys) -> None:
         """Apply the next step of a key rotation."""

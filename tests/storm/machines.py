@@ -249,5 +249,5 @@ def booted(replacements, python=None, tls_clocks=False, small=False):
                 disk.unmount()
 
         labs.fork_commands(lab)
-        lab._form([] if small else [image.archive()], swarm=True, heartbeat=0, say=print)
+        lab._form([] if small else [image.archive()], swarm=True, heartbeat=0, say=print, encrypts=False)
         yield lab, Machines(lab, folder, disks)

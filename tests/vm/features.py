@@ -92,7 +92,8 @@ def set_up(typed: Typing, machines: Machines) -> MixedDebianSwarm:
     worker.inside("sh", "-c", "echo 0 >/proc/sys/net/ipv4/ip_forward")
     before = [set(machine.inside("sh", "-c", SERVICES).split()) for machine in both]
     swarm = MixedDebianSwarm(typed, machines, laptop, manager, worker)
-    swarm.ann(f"flota node add --init {with_user(manager, key)} {with_user(worker, key)}")
+    # `_forged_packets` sends plain VXLAN.
+    swarm.ann(f"flota node add --init --no-encrypt-networks {with_user(manager, key)} {with_user(worker, key)}")
     for machine, former in zip(both, before, strict=True):
         changed = sorted(former ^ set(machine.inside("sh", "-c", SERVICES).split()))
         typed.say(f"# New services of {machine.name}: {', '.join(changed)}")

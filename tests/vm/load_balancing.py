@@ -62,6 +62,8 @@ def pair(names: Sequence[str], tree: Path, file: Path | None, where: Path) -> It
 
 def start_flota(manager: StockMachine, worker: StockMachine, where: Path) -> None:
     form([manager, worker], "worker", where / "busybox.tar")
+    # Docker sends clear text.
+    manager.flota("swarm update --node-tunnels required")
     for line in (NETWORK, f"{CLIENT} busybox {IDLE}", f"{SERVER} busybox {IDLE}"):
         manager.flota(line)
 

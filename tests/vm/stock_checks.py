@@ -2,6 +2,8 @@
 
 import re
 import shlex
+import socket
+import struct
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -15,6 +17,7 @@ from tests.vm.stock_machines import LIMIT, REPLACEABLE, StockMachine
 
 HOST = "web.example.test"
 MIB = 1 << 20
+TUNNEL_PORT = 51822
 CONFINED = "flota-default (enforce)"
 SERVER = """mkdir -p /www/cgi-bin; cd /www; echo "page of $NODE" >index.html
 printf '%s\\n' '#!/bin/sh' 'echo Content-Type: text/plain; echo' 'while echo tick; do sleep 5; done' >cgi-bin/stream
@@ -114,15 +117,30 @@ def confinement(swarm: StockSwarm) -> None:
 
 
 def encryption(swarm: StockSwarm) -> None:
-    """The kernel's WireGuard carries an encrypted network."""
+    """The kernel's WireGuard carries an encrypted network, and all other traffic between the nodes."""
     same("WireGuard", swarm.flota("node inspect --format {{.Description.WireGuard}} m1 w1").split(), ["kernel"] * 2)
     script = (
         "for n in $(seq 30); do printf 'GET /?confidential HTTP/1.0\\n\\n' | nc web 80 | grep 'of w1' && break; done"
     )
     expect(swarm.execute(swarm.manager, shlex.join(["sh", "-c", script])), "page of w1")
+    # The client's own connections carry the pages too, so the capture is reduced to the nodes' packets.
     packets = swarm.worker.packets.read_bytes()
-    same("the published port's pages are readable on the wire", b"page of w1" in packets, True)
+    between = b"".join(packets_between(packets, swarm.manager.address, swarm.worker.address))
+    same("the client's pages are in the capture", b"page of w1" in packets, True)
+    same("the tunnel's packets are in the capture", struct.pack("!HH", TUNNEL_PORT, TUNNEL_PORT) in between, True)
+    same("a page is readable between the nodes", b"page of" in between, False)
     same("the encrypted network's requests are readable on the wire", b"confidential" in packets, False)
+
+
+def packets_between(capture: bytes, *addresses: str) -> Iterator[bytes]:
+    """Yield the Ethernet frames of a pcap-savefile(5) whose IPv4 source and destination are the two addresses."""
+    ends, place = set(map(socket.inet_aton, addresses)), 24
+    while place + 16 <= len(capture):
+        [size] = struct.unpack_from("=I", capture, place + 8)
+        frame = capture[place + 16 : place + 16 + size]
+        if {frame[26:30], frame[30:34]} == ends:
+            yield frame
+        place += 16 + size
 
 
 def limits(swarm: StockSwarm) -> None:

@@ -1,4 +1,4 @@
-"""Finds the process that is bound to a port, for error messages. Reads /proc, which needs root for other users."""
+"""Finds the process that is bound to a port. Reads /proc, which needs root for other users."""
 
 import os
 from collections.abc import Iterator
@@ -20,6 +20,11 @@ def holder(port: int, protocol: str = "tcp", proc: Path = Path("/proc")) -> str:
             if any(os.readlink(one) in sockets for one in (process / "fd").iterdir()):
                 return f"{(process / 'comm').read_text().strip()}, process {process.name}"
     return ""
+
+
+def is_bound(port: int, protocol: str) -> bool:
+    """Whether a process or the kernel itself has the port, in the calling thread's network namespace."""
+    return any(_inodes(port, protocol, Path("/proc/thread-self")))
 
 
 def _inodes(port: int, protocol: str, proc: Path) -> Iterator[str]:

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 @click.option("--label", multiple=True, metavar="KEY=VALUE", help="Label for the nodes.")
 @click.option("--context-name", metavar="NAME", default="", help="With --init: the context's name (the hostname).")
 @click.option("--default-addr-pool", multiple=True, metavar="SUBNET", help="With --init: as for swarm init.")
+@click.option("--no-encrypt-networks", is_flag=True, help="With --init: send clear text within a private network.")
 @click.argument("machines", nargs=-1, required=True, metavar="[USER@]HOST[:PORT]...")
 def add(**flags: Any) -> None:
     """Install flota on machines over SSH, and make them nodes of the swarm.
@@ -76,8 +77,8 @@ def _wanted(flags: dict[str, Any]) -> Wanted:
     from flota.specs.syntax.pairs import key_value
 
     destinations = list(dict.fromkeys(map(destination_of, flags["machines"])))
-    if not flags["init"] and (flags["context_name"] or flags["default_addr_pool"]):
-        raise BadFlag("--context-name and --default-addr-pool go with --init only")
+    if not flags["init"] and (flags["context_name"] or flags["default_addr_pool"] or flags["no_encrypt_networks"]):
+        raise BadFlag("--context-name, --default-addr-pool and --no-encrypt-networks go with --init only")
     for pool in flags["default_addr_pool"]:
         try:
             ipaddress.ip_network(pool)
@@ -95,4 +96,5 @@ def _wanted(flags: dict[str, Any]) -> Wanted:
         labels=dict(read_flag("label", key_value, text) for text in flags["label"]),
         context_name=flags["context_name"],
         address_pools=flags["default_addr_pool"],
+        encrypts=not flags["no_encrypt_networks"],
     )

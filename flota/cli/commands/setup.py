@@ -31,11 +31,18 @@ _NODE_RECORD = Path("/var/lib/flota/node.json")
     type=click.Path(path_type=Path),
     help="With --init: package to install (default: it is built locally).",
 )
+@click.option("--no-encrypt-networks", is_flag=True, help="With --init: send clear text within a private network.")
 @click.option("--uninstall", is_flag=True, help="Undo --init: delete the swarm and remove flota; named volumes stay.")
 @click.option("-f", "--force", is_flag=True, help="With --init or --uninstall: do not ask for confirmation.")
 @click.option("--remove", is_flag=True, help="Undo a setup without options; /var/lib/flota stays.")
 def setup(
-    init: bool, advertise_addr: str | None, package: Path | None, uninstall: bool, force: bool, remove: bool
+    init: bool,
+    advertise_addr: str | None,
+    package: Path | None,
+    no_encrypt_networks: bool,
+    uninstall: bool,
+    force: bool,
+    remove: bool,
 ) -> None:
     """Make this machine a swarm, or remove flota from it.
 
@@ -49,8 +56,8 @@ def setup(
     """
     if init + uninstall + remove > 1:
         raise BadFlag("--init, --uninstall and --remove exclude each other")
-    if not init and (advertise_addr or package):
-        raise BadFlag("--advertise-addr and --package go with --init only")
+    if not init and (advertise_addr or package or no_encrypt_networks):
+        raise BadFlag("--advertise-addr, --package and --no-encrypt-networks go with --init only")
     if not (init or uninstall):
         if force:
             raise BadFlag("--force goes with --init or --uninstall only")
@@ -71,7 +78,7 @@ def setup(
         this_machine.uninstall(force)
     else:
         files = read_files([package] if package else [])
-        this_machine.init(files, checked_address("--advertise-addr", advertise_addr), force)
+        this_machine.init(files, checked_address("--advertise-addr", advertise_addr), force, not no_encrypt_networks)
 
 
 def _set_up_units(remove: bool) -> None:

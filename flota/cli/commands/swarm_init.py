@@ -52,7 +52,7 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
     """Create a swarm; this node becomes its first manager."""
     from flota.cli.service.scalars import apply_settings, read_settings
     from flota.v1.local_pb2 import InitRequest
-    from flota.v1.types_pb2 import NodeAvailability
+    from flota.v1.types_pb2 import NodeAvailability, NodeTunnels
 
     _check(flags)
     request = InitRequest(
@@ -66,6 +66,8 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
         force_new_cluster=flags["force_new_cluster"],
     )
     apply_settings(request.spec, read_settings(SWARM_SETTINGS, flags))
+    if flags["encrypt_networks"] is False and not flags["force_new_cluster"]:
+        request.spec.node_tunnels = request.spec.node_tunnels or NodeTunnels.NODE_TUNNELS_REQUIRED
     if flags["ca_cert"]:
         request.spec.ca.signing_certificate = read_content(flags["ca_cert"], "root", _LARGEST_PEM)
         request.spec.ca.signing_key = read_content(flags["ca_key"], "root", _LARGEST_PEM)

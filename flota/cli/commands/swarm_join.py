@@ -51,9 +51,12 @@ async def join(
 ) -> None:
     """Join this node to a swarm. MANAGER is the address or DNS name of a manager; several are tried in turn.
 
+    The node then tests its networks to a few other nodes, and names any port or firewall rule that is missing.
+
     A node that is already in that swarm needs no token. It learns the managers' current addresses, or uses the given
     ones, and keeps its ID, role, labels, volumes and containers.
     """
+    from flota.cli.doctor.network_checks import warn_of_closed_paths
     from flota.specs.docker_api.responses import role
     from flota.v1.local_pb2 import JoinRequest
     from flota.v1.types_pb2 import NodeAvailability
@@ -72,6 +75,8 @@ async def join(
     )
     for warning in answer.warnings:
         session.warn(warning)
+    if not answer.was_member:
+        await warn_of_closed_paths(session)
     if form:
         from flota.cli.output.objects import print_object
 

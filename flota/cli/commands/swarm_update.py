@@ -39,6 +39,7 @@ async def update(session: Session, /, **flags: Any) -> None:
     """Change the swarm's configuration."""
     from flota.cli.service.scalars import apply_settings, read_settings
     from flota.v1.control_pb2 import GetClusterRequest, GetUnlockKeyRequest, UpdateClusterRequest
+    from flota.v1.types_pb2 import NodeTunnels
 
     if all(value in (None, ()) for value in flags.values()):
         names = ", ".join(f"--{name.replace('_', '-')}" for name in flags)
@@ -56,6 +57,11 @@ async def update(session: Session, /, **flags: Any) -> None:
 
     updated, before = await retry_on_conflict(once)
     echo("Swarm updated.")
+    is_always = updated.spec.node_tunnels == NodeTunnels.NODE_TUNNELS_ALWAYS
+    if is_always and flags["node_tunnels"]:
+        echo("The nodes now need UDP 51822 between them. To test that: flota network doctor")
+    elif is_always and flags["encrypt_networks"] is False:
+        session.warn("traffic between nodes stays encrypted; to end that: flota swarm update --node-tunnels required")
     if flags["autolock"]:
         key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key
         echo(unlock_words(key))
@@ -68,10 +74,15 @@ def _check_features(cluster: Cluster, values: dict[Setting, Any]) -> None:
     from flota.cli.service.scalars import apply_settings
     from flota.model import features
     from flota.v1.specs_pb2 import ClusterSpec
+    from flota.v1.types_pb2 import NodeTunnels
 
     for setting, value in values.items():
         alone = ClusterSpec()
         apply_settings(alone, {setting: value})
+        if alone.node_tunnels == NodeTunnels.NODE_TUNNELS_ALWAYS and not features.supports(
+            cluster, features.TUNNELS_ALWAYS
+        ):
+            raise CommandFailed(features.refusal(cluster, features.TUNNELS_ALWAYS))
         for feature in features.used_by(alone):
             if not features.supports(cluster, feature):
                 raise CommandFailed(features.refusal(cluster, feature, setting.long_flag))

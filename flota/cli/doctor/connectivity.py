@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from flota.cli.doctor.finding import Finding, failure, ok, untried, warning
 from flota.cli.doctor.network import Names
 from flota.model.command_lines import shell_words
-from flota.model.networks.node_reach import TUNNEL_PORT, is_tunnel_address
+from flota.model.networks.node_reach import TUNNEL_DEVICES, TUNNEL_PORT, is_tunnel_address
 from flota.model.routes.reverse_proxy import THE_DOOR
-from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, NetworkReport
+from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, CheckedWay, NetworkReport
 
 _PORTS = "published ports"
 _MAX_NAMED = 10
@@ -31,7 +31,7 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cu
             what = f"trial networks could not be tried there: {report.untried}"
             advice = _LATE if report.was_late else "check again"
             yield warning(f"node {names.node(report.node_id)}", what, advice)
-    tunnelled = {(one.node_id, way.node_id) for one in reports for way in one.ways if is_tunnel_address(way.address)}
+    tunnels = {(one.node_id, way.node_id): way for one in reports for way in one.ways if is_tunnel_address(way.address)}
     if len(reports) > 1 and not is_cut and not any(one.trials or one.untried for one in reports):
         yield warning("plain networks", "no packets were sent over networks", "check again")
     for kind, encrypted in (("plain", False), ("encrypted", True)):
@@ -44,7 +44,7 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cu
         ]
         wrong = [(node_id, trial) for node_id, trial in tried if trial.error or trial.passes < trial.mtu]
         for node_id, trial in wrong:
-            what, advice = _lost(names.node(node_id), trial, names, (node_id, trial.node_id) in tunnelled)
+            what, advice = _lost(names.node(node_id), trial, names, tunnels.get((node_id, trial.node_id)))
             if encrypted and not encrypts:
                 yield warning(f"{kind} networks", f"{what} (no network is encrypted yet)", advice)
             else:
@@ -54,7 +54,7 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cu
             yield ok(f"{kind} networks", f"packets of {size} bytes pass on {len(tried)} paths between nodes")
 
 
-def _lost(here: str, trial: CheckedTrial, names: Names, is_tunnelled: bool) -> tuple[str, str]:
+def _lost(here: str, trial: CheckedTrial, names: Names, tunnel: CheckedWay | None) -> tuple[str, str]:
     remote = names.node(trial.node_id)
     if trial.error:
         return f"{here} cannot be on one: {trial.error}", "run flota doctor there"
@@ -64,9 +64,13 @@ def _lost(here: str, trial: CheckedTrial, names: Names, is_tunnelled: bool) -> t
             f"lower the MTU of both nodes' interfaces by {trial.mtu - trial.passes}, unless that is done, "
             "and restart flota there",
         )
-    if is_tunnelled:
+    if tunnel is not None:
+        rule = f"nftables rules of your own need {TUNNEL_DEVICES} accept in their input chain"
+        if tunnel.round_trip_seconds and not trial.encrypted:
+            what = f"the tunnel from {here} to {remote} is up, but a firewall drops the networks' packets in it"
+            return what, f"{rule}; run flota doctor on both nodes"
         ports = f"51820 to {TUNNEL_PORT}" if trial.encrypted else str(TUNNEL_PORT)
-        advice = f"let UDP {ports} through to nodes with a public address, and run flota doctor on both nodes"
+        advice = f"let UDP {ports} through to nodes that are not behind NAT; {rule}; run flota doctor on both nodes"
         return f"nothing passes the tunnel from {here} to {remote} and back", advice
     ports = "51820 and 51821" if trial.encrypted else "4789 (or the swarm's --data-path-port)"
     return f"nothing passes from {here} to {remote} and back", f"let UDP {ports} through both ways; {_NAT}"

@@ -177,9 +177,13 @@ def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str, Sequenc
     for port in ENCRYPTED_PORTS:
         yield [port], "udp", "encrypted networks", nodes
     address = node_address(str(record.get("dataPathAddress", "")))
+    managers = (
+        node_address(one.get("address", "").rpartition(":")[0].strip("[]")) for one in record.get("managers", ())
+    )
+    is_private_site = all(one and is_private(one) for one in (address, *(machine.peers or [*managers] or [""])))
     # A worker behind NAT needs no open port: it initiates its tunnels.
-    if _has_tunnels(machine) and (is_manager or (address and not is_private(address))):
-        if machine.peers and not any(map(is_private, machine.peers)):
+    if _has_tunnels(machine) and (is_manager or is_private_site or (address and not is_private(address))):
+        if is_private_site or (machine.peers and not any(map(is_private, machine.peers))):
             yield [TUNNEL_PORT], "udp", "tunnels between nodes", nodes
         else:
             yield [TUNNEL_PORT], "udp", "tunnels between nodes (behind NAT, from the router's address)", [_PLACEHOLDER]

@@ -46,7 +46,7 @@ _PORTS = (
     (_MESH, "udp", "choose another: flota swarm init --data-path-port 4790"),
     (51820, "udp", "encrypted networks need it: give the other WireGuard another ListenPort"),
     (51821, "udp", "encrypted networks need it: give the other WireGuard another ListenPort"),
-    (51822, "udp", "nodes with public addresses or behind NAT need it: give the other WireGuard another ListenPort"),
+    (51822, "udp", "the tunnels between nodes need it: give the other WireGuard another ListenPort"),
 )
 
 
@@ -140,7 +140,7 @@ _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
         "WireGuard",
         ("unshare", "-n", "ip", "link", "add", "try0", "type", "wireguard"),
         False,
-        "encrypted networks are slower without it: modprobe wireguard, or a kernel that has it",
+        "traffic between nodes is slower without it: modprobe wireguard, or a kernel that has it",
     ),
 )
 

@@ -32,6 +32,8 @@ _ATTEMPTS = 3
 _PAUSE = 0.5
 # Timeout in seconds for the worker's status, bridge and container listings.
 _LIST_LIMIT = 15.0
+# Timeout in seconds for the check after a join, which takes longest when a firewall drops packets.
+_JOIN_CHECK_LIMIT = 30.0
 
 
 class _Checked(NamedTuple):
@@ -110,6 +112,25 @@ async def local_networks(session: Session) -> list[Finding]:
     if status.round_trip_ms:
         found.append(ok("swarm", f"a round trip to the leader takes {status.round_trip_ms} ms"))
     return found
+
+
+async def warn_of_closed_paths(session: Session) -> None:
+    """Warn if networks carry nothing between this new node and a few others, with the port or rule that is missing."""
+    # The other nodes may learn of this one a moment later.
+    for _ in range(2):
+        try:
+            answer = await session.agent.CheckNode(CheckNodeRequest(), timeout=_JOIN_CHECK_LIMIT)
+        except grpc.aio.AioRpcError as error:
+            session.warn(f"its networks were not tested: {failure_of(error, session.host)}: run flota doctor")
+            return
+        names = network.Names(nodes=dict(answer.hostnames), networks={}, addresses={})
+        found = connectivity.trials(answer.reports, names, answer.has_encrypted_networks, is_cut=bool(answer.cuts))
+        # Both ends of a path, and paths to several nodes, usually have the same remedy.
+        failures = {one.advice: one.what for one in found if one.verdict == "failure"}
+        if not failures:
+            return
+    for advice, what in failures.items():
+        session.warn(f"{what}: {advice}")
 
 
 async def _of_this_node(session: Session) -> _Checked:

@@ -1,4 +1,4 @@
-"""Evaluates the node-to-node tunnels of a swarm that spans several sites, for `network doctor`. Pure."""
+"""Evaluates the tunnels between nodes, for `network doctor`. Pure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from flota.model.networks.node_reach import (
     has_tunnels,
     is_hidden,
     is_inside,
+    is_plain,
     open_address_of,
+    requires_tunnels,
 )
 from flota.specs.networks.required_tunnels import cuts
 from flota.v1.objects_pb2 import Node
@@ -23,7 +25,7 @@ _TURN_ON = f"let UDP {TUNNEL_PORT} through between nodes, then flota swarm updat
 def node_tunnels(nodes: Sequence[Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
     """Report tunnels that are down, nodes that cannot have tunnels, and a swarm that should enable them."""
     up = {node.id: node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
-    if len(up) < 2 or all(map(is_inside, up.values())):
+    if len(up) < 2 or all(is_plain(node, policy) for node in up.values()):
         return
     yield from _with_tunnels(up, policy) if has_tunnels(policy) else _without_tunnels(up, policy)
 
@@ -51,7 +53,7 @@ def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> I
 
 
 def _with_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
-    is_required = policy == NodeTunnels.NODE_TUNNELS_REQUIRED
+    is_required = requires_tunnels(policy)
     yield from cut_off(up.values(), policy)
     for node in up.values():
         name, reach = node.description.hostname, node.description.reach

@@ -57,6 +57,7 @@ class Wanted:
     # The name of the context to create for a new swarm.
     context_name: str = ""
     address_pools: Sequence[str] = ()
+    encrypts: bool = True
 
 
 @dataclass
@@ -253,9 +254,10 @@ async def init_swarm(candidates: Sequence[Candidate], wanted: Wanted) -> None:
     """Create a swarm on the first candidate, at an address that the others reach. Raises MachineFailed."""
     first = candidates[0]
     address = wanted.advertise_address or await _first_address(candidates)
-    pools = [f"--default-addr-pool={pool}" for pool in wanted.address_pools]
+    flags = [f"--default-addr-pool={pool}" for pool in wanted.address_pools]
+    flags += [] if wanted.encrypts else ["--no-encrypt-networks"]
     answer = json.loads(
-        await first.machine.run("flota", "swarm", "init", "--format=json", *_advertising(address), *pools)
+        await first.machine.run("flota", "swarm", "init", "--format=json", *_advertising(address), *flags)
     )
     first.facts = replace(first.facts, node_id=answer["NodeID"], is_manager=True)
     first.say(f"began a swarm at {answer['Address']}")

@@ -8,9 +8,7 @@ from typing import NamedTuple
 
 from flota.model.command_lines import shell_words
 from flota.model.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
-from flota.model.networks.node_reach import TUNNEL_PORT
-
-_TUNNEL_DEVICES = "fl-wg_*"
+from flota.model.networks.node_reach import TUNNEL_DEVICES, TUNNEL_PORT
 
 
 class Host(NamedTuple):
@@ -114,7 +112,7 @@ def _commands(firewall: str, rules: Sequence[_Rule]) -> Iterator[str]:
             yield shell_words(kind, "-I", "INPUT", *match, "-j", "ACCEPT")
     # For the other firewalls, flota adds the rule for its tunnel interfaces itself.
     if kind == "nft" and any(TUNNEL_PORT in rule.ports for rule in rules):
-        yield _nft(place, f'iifname "{_TUNNEL_DEVICES}"')
+        yield _nft(place, TUNNEL_DEVICES)
     if kind == "firewalld":
         yield "firewall-cmd --reload"
     elif kind != "ufw":

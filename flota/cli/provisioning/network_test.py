@@ -42,6 +42,7 @@ from flota.specs.node_names import node_name
 from flota.v1.checks_pb2 import CheckedPort, CheckNetworksRequest, NetworkReport
 from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 from flota.v1.objects_pb2 import Cluster, Node
+from flota.v1.types_pb2 import NodeTunnels
 
 # A node that has just joined may be busy, and its tunnels may need a moment.
 _ATTEMPTS, _PAUSE = 2, 2.0
@@ -71,9 +72,10 @@ def _vxlan_port_of(cluster: Cluster) -> int:
     return cluster.data_path_port or _DEFAULT_VXLAN_PORT
 
 
-def _is_public(node: Node) -> bool:
-    """Whether the node has a public address. Encrypted networks between such nodes bypass the node tunnel."""
-    return not (is_inside(node) or is_hidden(node) or is_translated(node))
+def _encrypt_directly(*ends: Node) -> bool:
+    """Whether encrypted networks bypass the node tunnel: in one private network, and between public addresses."""
+    is_public = not any(is_inside(node) or is_hidden(node) or is_translated(node) for node in ends)
+    return is_public or all(map(is_inside, ends))
 
 
 async def _swarm(session: Session) -> tuple[Cluster, Sequence[Node]]:
@@ -201,7 +203,7 @@ class _NodeProbes:
     def overlay_ports(self, peer_id: str, is_encrypted: bool, vxlan_port: int) -> Iterator[Opening]:
         """Yield the ports that a lost probe needed. It is a round trip, so either node may have dropped it."""
         ends = (self._report.node_id, peer_id)
-        if peer_id in self._direct or (is_encrypted and all(_is_public(self._nodes[end]) for end in ends)):
+        if peer_id in self._direct or (is_encrypted and _encrypt_directly(*(self._nodes[end] for end in ends))):
             # If VXLAN is blocked, also list the WireGuard ports. Their probes prove nothing: WireGuard can pass a
             # closed port while both ends keep sending.
             ports = ENCRYPTED_PORTS if is_encrypted else (vxlan_port, *ENCRYPTED_PORTS)
@@ -250,9 +252,10 @@ async def needed_ports(session: Session, outsiders: Sequence[Outsider]) -> set[O
         firewall_rules.manager(host, MANAGER_PORT) for host, one in zip(new, outsiders, strict=True) if one.is_manager
     }
     for pair in (*itertools.combinations(new, 2), *itertools.product(new, hosts)):
-        if has_tunnels(cluster.spec.node_tunnels) and not inside.issuperset(pair):
+        is_near, policy = inside.issuperset(pair), cluster.spec.node_tunnels
+        if has_tunnels(policy) and (not is_near or policy == NodeTunnels.NODE_TUNNELS_ALWAYS):
             needed.update(map(firewall_rules.tunnel, pair))
-            if all(host.address and not is_private(host.address) for host in pair):
+            if all(host.address and (is_near or not is_private(host.address)) for host in pair):
                 needed.update(firewall_rules.between(*pair, "udp", ENCRYPTED_PORTS))
         # VXLAN has no authentication, so its port is never opened to all.
         elif all(host.address for host in pair):

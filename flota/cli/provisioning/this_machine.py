@@ -48,7 +48,7 @@ _BACK_UP = 'mkdir -p "${0%/*/*}"; umask 077; mkdir -p "${0%/*}"; flota backup cr
 _LATE_IMPORTS = ("flota.cli.output.wrapping", "flota.cli.help.next_steps")
 
 
-def init(files: Mapping[str, PackageFile], advertise_address: str, force: bool) -> None:
+def init(files: Mapping[str, PackageFile], advertise_address: str, force: bool, encrypts: bool) -> None:
     """Install the package, and create a swarm. Raises ClientError."""
     with _opened() as (machine, facts), package_folder() as folder:
         if facts.state == "active":
@@ -56,7 +56,9 @@ def init(files: Mapping[str, PackageFile], advertise_address: str, force: bool) 
             return
         if advertise_address and (warning := check_advertised(advertise_address, facts)):
             warn(warning)
-        wanted = adding.Wanted([machine.destination], files=files, advertise_address=advertise_address)
+        wanted = adding.Wanted(
+            [machine.destination], files=files, advertise_address=advertise_address, encrypts=encrypts
+        )
         candidate, user = adding.Candidate(machine, is_manager=True, facts=facts), _invoking_user()
         asyncio.run(adding.check([candidate], Packages(files, None, [], Path(folder), _unbuilt), None, [], wanted))
         _warn_of_other_swarm()

@@ -16,6 +16,8 @@ from flota.v1.types_pb2 import NodeTunnels
 WayTo = Callable[[str, str], str]
 # The UDP port of the tunnels between nodes. The two ports below it are for encrypted networks.
 TUNNEL_PORT = 51822
+# Matches the devices of those tunnels in an nftables rule.
+TUNNEL_DEVICES = 'iifname "fl-wg_*"'
 # The ranges of nodes' addresses inside the tunnels: reserved IPv4 (RFC 1112, section 4) and unique local IPv6. Some
 # clouds use the reserved range, so only individual addresses are routed into tunnels.
 TUNNEL_RANGES = {4: "240.0.0.0/6", 6: "fd7a:f109::/96"}
@@ -45,7 +47,17 @@ def is_private(address: str) -> bool:
 
 def has_tunnels(policy: NodeTunnels.ValueType) -> bool:
     """Whether the policy enables tunnels. An upgraded swarm must opt in: its firewalls and tasks expect plain VXLAN."""
-    return policy in (NodeTunnels.NODE_TUNNELS_REQUIRED, NodeTunnels.NODE_TUNNELS_OPTIONAL)
+    return requires_tunnels(policy) or policy == NodeTunnels.NODE_TUNNELS_OPTIONAL
+
+
+def requires_tunnels(policy: NodeTunnels.ValueType) -> bool:
+    """Whether two nodes whose tunnel fails exchange nothing, rather than plain VXLAN."""
+    return policy in (NodeTunnels.NODE_TUNNELS_REQUIRED, NodeTunnels.NODE_TUNNELS_ALWAYS)
+
+
+def is_plain(node: Node, policy: NodeTunnels.ValueType) -> bool:
+    """Whether the node needs no tunnel to the other nodes for which this holds."""
+    return policy != NodeTunnels.NODE_TUNNELS_ALWAYS and is_inside(node)
 
 
 def is_tunnel_address(text: str) -> bool:
@@ -113,7 +125,7 @@ def is_translated(node: Node) -> bool:
 
 
 def is_inside(node: Node) -> bool:
-    """Whether the node is in the managers' private network, where plain VXLAN reaches it."""
+    """Whether the node is in the managers' private network, where the others reach it at its own address."""
     address = node_address(data_path_of(node))
     return not address or (is_private(address) and not is_hidden(node) and not is_translated(node))
 

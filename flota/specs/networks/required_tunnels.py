@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from flota.model.networks.node_addresses import node_address
-from flota.model.networks.node_reach import data_path_of, is_inside, is_private
+from flota.model.networks.node_reach import data_path_of, is_inside, is_private, requires_tunnels
 from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
@@ -17,7 +17,7 @@ _MAX_NAMED = 5
 
 
 class Standing(NamedTuple):
-    """Whether a node has a WireGuard key, and whether it is on the managers' private network."""
+    """Whether a node has a WireGuard key, and whether it may use plain VXLAN in the managers' private network."""
 
     has_key: bool = True
     is_inside: bool = True
@@ -57,9 +57,11 @@ class Cut(NamedTuple):
 
 def standing_of(node: Node, policy: NodeTunnels.ValueType) -> Standing:
     """Return the node's Standing. Unless the policy requires tunnels, return the default, which blocks nothing."""
-    if policy != NodeTunnels.NODE_TUNNELS_REQUIRED:
+    if not requires_tunnels(policy):
         return Standing()
     has_key = node.description.reach.HasField("key")
+    if policy == NodeTunnels.NODE_TUNNELS_ALWAYS:
+        return Standing(has_key, is_inside=False)
     return Standing(has_key, is_inside(node) or (not has_key and _is_all_private(node)))
 
 

@@ -7,7 +7,7 @@ over IPv6. If the nodes' data path uses IPv6, the network is therefore made an e
 from collections.abc import Collection
 
 from flota.model.networks.network_options import ENCRYPTED_OPTION, is_in_lan
-from flota.model.networks.node_reach import data_path_of, has_tunnels, is_inside
+from flota.model.networks.node_reach import data_path_of, has_tunnels, is_plain
 from flota.v1.objects_pb2 import Cluster, Network, Node
 
 # The smallest MTUs at which VXLAN over IPv6 carries 1280 bytes: directly, and through the tunnels between nodes.
@@ -21,7 +21,8 @@ def keep_ipv6(network: Network, cluster: Cluster, nodes: Collection[Node]) -> No
     network.keeps_ipv6 = True
     mtus = [node.description.reach.mtu for node in nodes if ":" in data_path_of(node)]
     smallest = min(filter(None, mtus), default=TUNNELLED_MTU)
+    policy = cluster.spec.node_tunnels
     if smallest < DIRECT_MTU or (
-        smallest < TUNNELLED_MTU and has_tunnels(cluster.spec.node_tunnels) and not all(map(is_inside, nodes))
+        smallest < TUNNELLED_MTU and has_tunnels(policy) and not all(is_plain(node, policy) for node in nodes)
     ):
         network.spec.driver.options.setdefault(ENCRYPTED_OPTION, "")

@@ -1,7 +1,7 @@
-"""The node information that is distributed while any node is outside the managers' private network. No I/O.
+"""The node information that is distributed while any node needs tunnels. No I/O.
 
-Every tunnel-capable node then holds the key ("wan_node", id) of every such node, and one of them is the relay. Nothing
-is sent if the whole swarm is in one private network.
+Every tunnel-capable node then holds the key ("wan_node", id) of every such node. While a node is outside the managers'
+private network, one of them is the relay.
 """
 
 from collections import Counter
@@ -13,7 +13,9 @@ from flota.model.networks.node_reach import (
     has_tunnels,
     is_hidden,
     is_inside,
+    is_plain,
     open_address_of,
+    requires_tunnels,
     tunnel_address_of,
 )
 from flota.v1.dispatcher_pb2 import AssignmentChange, WanNode
@@ -23,7 +25,7 @@ from flota.v1.types_pb2 import NodeState, NodeTunnels
 
 def vtep_of(node: Node, policy: NodeTunnels.ValueType) -> str:
     """Return the node's VXLAN address. A node behind NAT gets a tunnel address, since its own may not be unique."""
-    is_own = bool(node.description.data_path_address) and policy != NodeTunnels.NODE_TUNNELS_REQUIRED
+    is_own = bool(node.description.data_path_address) and not requires_tunnels(policy)
     if _takes_part(node, policy) and not is_own and is_hidden(node):
         return tunnel_address_of(node.id, 6 if ":" in node.description.reach.local_address else 4)
     return data_path_of(node)
@@ -40,6 +42,7 @@ class WanNodes:
         self._touch = touch
         self.policy = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
         self._nodes: dict[str, WanNode] = {}
+        self._tunnelled: set[str] = set()
         self._outside: set[str] = set()
         self._relay = ""
         # The nodes that can act as the relay, each mapped to whether it is a manager.
@@ -59,16 +62,17 @@ class WanNodes:
 
     def set_node(self, node: Node, removed: bool) -> None:
         """Handle a node that was added, changed or removed."""
-        was_active, old = bool(self._outside), self._nodes.get(node.id)
+        was_active, old = bool(self._tunnelled), self._nodes.get(node.id)
         new = self._wan_node_of(node) if not removed and _takes_part(node, self.policy) else None
         if new is None:
             self._nodes.pop(node.id, None)
         else:
             self._nodes[node.id] = new
-        (self._outside.add if new is not None and not new.inside else self._outside.discard)(node.id)
+        (self._tunnelled.add if new is not None and not new.inside else self._tunnelled.discard)(node.id)
+        (self._outside.add if new is not None and not is_inside(node) else self._outside.discard)(node.id)
         self._note_relays(node, new)
         relay, self._relay = self._relay, self._best_relay()
-        everything = was_active != bool(self._outside)
+        everything = was_active != bool(self._tunnelled)
         if everything:
             self._touch([*self._nodes, node.id], _keys([*self._nodes, node.id]))
         elif was_active:
@@ -79,27 +83,30 @@ class WanNodes:
 
     def complete(self, node_id: str) -> Iterator[AssignmentChange]:
         """Yield all WAN node entries that the node needs."""
-        for other in self._nodes if self._outside else ():
+        for other in self._nodes if self._tunnelled else ():
             yield from self.update(node_id, other)
 
     def update(self, node_id: str, other: str) -> Iterator[AssignmentChange]:
         """Yield the entry of `other` for the node, or nothing if the node should drop it."""
-        if self._outside and node_id in self._nodes and other in self._nodes:
+        if self._tunnelled and node_id in self._nodes and other in self._nodes:
             change = AssignmentChange(wan_node=self._nodes[other])
             change.wan_node.relay = other == self._relay
             yield change
 
     def _wan_node_of(self, node: Node) -> WanNode:
-        reach = node.description.reach
+        reach, plain = node.description.reach, is_plain(node, self.policy)
+        is_neighbour = is_inside(node) and not plain
         return WanNode(
             id=node.id,
             vtep=self.vtep_of(node),
             key=reach.key,
             open_address=open_address_of(node),
             local_address=reach.local_address,
-            inside=is_inside(node),
+            inside=plain,
             mtu=reach.mtu,
-            required=self.policy == NodeTunnels.NODE_TUNNELS_REQUIRED,
+            required=requires_tunnels(self.policy),
+            neighbour=is_neighbour,
+            round_trip_ms=node.status.round_trip_ms if is_neighbour else 0,
         )
 
     def _note_relays(self, node: Node, wan_node: WanNode | None) -> None:

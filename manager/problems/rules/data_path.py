@@ -22,8 +22,8 @@ PATH_LOSS = Code(
     "nodes reach the managers. Published ports, routes and connections between services lose traffic on that path. A "
     "steady loss of a few percent is a warning. A node with several such paths has one problem that names the other "
     "ends.",
-    remedy="`flota network doctor` tells a firewall from a wrong MTU. Open UDP port 4789 between the nodes, and the "
-    "WireGuard ports for encrypted networks. If only large packets are lost, lower the MTU of the nodes' interfaces, "
+    remedy="`flota network doctor` tells a firewall from a wrong MTU. Open UDP ports 4789 and 51820 to 51822 "
+    "between the nodes. If only large packets are lost, lower the MTU of the nodes' interfaces, "
     "and restart flota there. If only TCP is lost, turn off checksum offload on both nodes with "
     "`ethtool -K INTERFACE tx off`.",
 )

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(300)
 def swarm(make_lab: Callable[..., object]) -> Iterator[LabSwarm]:
     """One manager and one worker, initialized and joined through the CLI."""
     lab: Lab = make_lab(1, 1, swarm=False)  # type: ignore[assignment]
-    lab.nodes["m1"].flota("swarm", "init", "--encrypt-networks")
+    lab.nodes["m1"].flota("swarm", "init", "--encrypt-networks", "--node-tunnels", "required")
     token = lab.nodes["m1"].flota("swarm", "join-token", "-q", "worker").strip()
     lab.nodes["w1"].flota("swarm", "join", "--token", token, lab.nodes["m1"].address)
     with LabSwarm(lab) as swarm:

@@ -55,6 +55,7 @@ from flota.v1 import (
     volume_transfers_pb2_grpc,
     volumes_pb2_grpc,
 )
+from flota.v1.checks_pb2 import CheckNodeRequest, CheckNodeResponse
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.local_pb2 import Image, InfoResponse
 from flota.v1.types_pb2 import NodeRole, Peer, Platform, TaskState, Volume
@@ -183,6 +184,9 @@ class Agent(local_pb2_grpc.AgentServicer):
         # When the node's images were tagged, as Unix time.
         self.named_at = 0
         self.description = local_pb2.AgentStatusResponse().description
+
+    async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
+        return CheckNodeResponse()
 
     async def Status(self, request: Any, context: Any) -> local_pb2.AgentStatusResponse:
         return local_pb2.AgentStatusResponse(description=self.description, asks_for_build_files=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from flota.rpc.errors import FailedPrecondition
-from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NodeAvailability
+from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NodeAvailability, NodeTunnels
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -30,6 +30,20 @@ def test_init_prints_the_join_command(daemon: Daemon, flota: Flota) -> None:
     assert done.err == (
         "flota: Error response from daemon: this node is already part of a swarm: leave it first (flota swarm leave)\n"
     )
+
+
+@pytest.mark.parametrize(
+    ("flags", "policy"),
+    [
+        ([], "UNSPECIFIED"),
+        (["--no-encrypt-networks"], "REQUIRED"),
+        (["--no-encrypt-networks", "--node-tunnels", "off"], "OFF"),
+        (["--no-encrypt-networks", "--force-new-cluster"], "UNSPECIFIED"),
+    ],
+)
+def test_only_a_new_swarm_declines_tunnels_at_init(daemon: Daemon, flota: Flota, flags: list[str], policy: str) -> None:
+    flota("swarm", "init", *flags)
+    assert NodeTunnels.Name(daemon.local.requests[0].spec.node_tunnels) == f"NODE_TUNNELS_{policy}"
 
 
 def test_init_passes_every_flag_on(daemon: Daemon, flota: Flota) -> None:

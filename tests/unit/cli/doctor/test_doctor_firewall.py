@@ -124,9 +124,19 @@ def test_the_trusted_firewalld_zone_has_no_findings(tmp_path: Path) -> None:
     assert advised(trusting) == []
 
 
-@pytest.mark.parametrize(("address", "needs_port"), [("203.0.113.1", True), ("192.168.1.10", False)])
-def test_rules_that_block_wireguard_tunnels_are_reported(tmp_path: Path, address: str, needs_port: bool) -> None:
-    (tmp_path / "node.json").write_text(json.dumps({"dataPathAddress": address}))
+@pytest.mark.parametrize(
+    ("address", "manager", "needs_port"),
+    [
+        ("203.0.113.1", "203.0.113.9", True),
+        ("192.168.1.10", "203.0.113.9", False),
+        ("192.168.1.10", "192.168.1.9", True),
+    ],
+)
+def test_rules_that_block_wireguard_tunnels_are_reported(
+    tmp_path: Path, address: str, manager: str, needs_port: bool
+) -> None:
+    record = {"dataPathAddress": address, "managers": [{"address": f"{manager}:2377"}]}
+    (tmp_path / "node.json").write_text(json.dumps(record))
     chain = FORWARD | {"name": "input", "hook": "input"}
     machine = made_up(tmp_path, {"iptables": UFW, "nft": json.dumps({"nftables": [{"chain": chain}]})})
     before = advised(machine)

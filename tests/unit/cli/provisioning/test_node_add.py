@@ -9,11 +9,11 @@ import time
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
-from flota.cli.provisioning import removing
+from flota.cli.provisioning import adding, removing
 from flota.cli.provisioning.addresses import candidates
 from flota.cli.provisioning.facts import Facts, clock_offset
 from flota.cli.provisioning.ssh import connected
@@ -214,6 +214,14 @@ def test_init_adds_no_machine_to_a_swarm_with_other_nodes(
     assert not (tmp_path / "changed").exists()
 
 
+@pytest.mark.parametrize("encrypts", [True, False])
+async def test_the_first_machine_declines_encryption_only_on_request(encrypts: bool) -> None:
+    first = Mock(run=AsyncMock(return_value=json.dumps({"NodeID": "n", "Address": "10.0.0.1:2377"})))
+    wanted = adding.Wanted(["a"], advertise_address="10.0.0.1", encrypts=encrypts)
+    await adding.init_swarm([adding.Candidate(first, is_manager=True)], wanted)
+    assert ("--no-encrypt-networks" in first.run.call_args.args) != encrypts
+
+
 def test_several_machines_cannot_share_an_advertise_address(machine, flota: Flota, tmp_path: Path) -> None:
     add = ("node", "add", "--init", "--package", str(deb(tmp_path / "f.deb", "1")), "--advertise-addr")
     machines = machine("a", interface="eth1"), machine("b", interface="eth1")
@@ -300,6 +308,7 @@ def test_the_ip_version_is_chosen_from_the_addresses_of_all_machines(machine, fl
         ["add", "root@a:99999"],
         ["add", "--advertise-addr", "192.0.2.1", "a", "b"],
         ["add", "--context-name", "x", "a"],
+        ["add", "--no-encrypt-networks", "a"],
         ["add", "--init", "--default-addr-pool", "10.0.0.1/8", "a"],
         ["rm", "--ssh", "a", "w1"],
     ],

@@ -75,9 +75,12 @@ class ControlPlane:
         identity, root_key = first_identity()
         self.own_id = identity.node_id
 
+        # The nodes of these tests have no WireGuard.
+        init = InitRequest(spec={"node_tunnels": "NODE_TUNNELS_REQUIRED"})
+
         def change(tx: Transaction) -> None:
             create_cluster(
-                tx, InitRequest(), identity.cluster_id, identity.node_id, hostname, identity.certificate_pem,
+                tx, init, identity.cluster_id, identity.node_id, hostname, identity.certificate_pem,
                 identity.root_pem, root_key,
             )  # fmt: skip
 

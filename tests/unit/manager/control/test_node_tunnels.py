@@ -1,9 +1,11 @@
 """Enabling node tunnels in a swarm that was created without them."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from flota.base.files.format_versions import release
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.control_pb2 import UpdateClusterRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeTunnels
@@ -27,3 +29,24 @@ async def test_a_public_node_without_tunnel_support_prevents_requiring_tunnels(c
     else:
         await cluster.control.UpdateCluster(request, None)
     assert bool(cluster.store.cluster.spec.node_tunnels) != is_refused
+
+
+@pytest.mark.parametrize(
+    ("level", "keyless", "refusal"),
+    [(13, 0, ""), (13, 1, ""), (13, 2, "lack WireGuard: w0, w1"), (12, 0, "needs flota 0.11.0 on all managers")],
+)
+async def test_tunnels_between_all_nodes_need_wireguard_and_new_managers(cluster, level, keyless, refusal):
+    stored = copy(cluster.store.cluster)
+    stored.feature_level = level
+    await cluster.put(stored)
+    own = copy(cluster.store.nodes.get(cluster.own_id))
+    own.description.engine.ClearField("version")
+    await cluster.put(own)
+    for number in range(keyless):
+        description = {"hostname": f"w{number}", "data_path_address": "10.9.0.9", "engine": {"version": release()}}
+        await cluster.put(Node(id=str(number) * 25, description=description))
+    request = UpdateClusterRequest(version=cluster.store.cluster.meta.version, spec=stored.spec)
+    request.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_ALWAYS
+    with pytest.raises(FlotaError, match=refusal) if refusal else nullcontext():
+        await cluster.control.UpdateCluster(request, None)
+    assert (cluster.store.cluster.spec.node_tunnels == NodeTunnels.NODE_TUNNELS_ALWAYS) != bool(refusal)

@@ -1,5 +1,6 @@
 """Which peers get a tunnel, what each may send, and when its endpoints are tried."""
 
+import math
 from dataclasses import replace
 
 import pytest
@@ -133,3 +134,59 @@ def test_an_optional_tunnel_uses_a_live_relay_only_between_hidden_nodes(own, hea
 def test_only_the_relay_may_send_from_the_addresses_of_others(own, peer, allowed):
     [setting], _ = links_of(own, peer).settings({}, 0)
     assert setting.allowed == {f"{probe_address_of('b')}/32", *allowed}
+
+
+def neighbours(count, **fields):
+    """Return the links of n0 to the other nodes of a private network, and its device after the first step."""
+    links = links_of(
+        *(node(f"n{n}", vtep=f"10.0.0.{n}", neighbour=True, required=True, **fields) for n in range(count))
+    )
+    links.is_port_open = True
+    settings, _ = links.settings({}, 0)
+    assert (len(links.probed()), settings[0].endpoint) == (count - 1, "10.0.0.1:1")
+    return links, {one.key: Seen(one.allowed, endpoint=one.endpoint, keepalive=one.keepalive) for one in settings}
+
+
+def test_idle_neighbours_cost_no_packets_and_no_more_work_in_a_larger_swarm():
+    rates = []
+    for count in (25, 100):
+        links, seen = neighbours(count)
+        assert {one.keepalive for one in seen.values()} == {0}
+        assert attempts(links, seen, range(1, 400, 10)) == []
+        assert (links.probed(), links.unreached(400), len(links.ways(400))) == ([], [], count - 1)
+        assert links.knocked() == ["10.0.0.1", "10.0.0.10"]
+        rates.append(len(seen) / links.pause(400))
+    assert rates[0] == pytest.approx(rates[1])
+
+
+def test_a_node_with_a_closed_port_keeps_its_firewall_open():
+    links, seen = neighbours(2)
+    links.is_port_open = False
+    assert [(one.keepalive, one.anew) for one in links.settings(seen, 1)[0]] == [(25, False)]
+
+
+@pytest.mark.parametrize(
+    ("age", "round_trip_ms", "renewed", "probed"),
+    [(math.inf, 0, [100.5], []), (180, 0, [100.5], ["n1"]), (math.inf, 600, [103], []), (170, 0, [], [])],
+    ids=["no session yet", "an expired session", "a slow line", "a valid session"],
+)
+def test_an_unanswered_handshake_with_a_neighbour_begins_anew(age, round_trip_ms, renewed, probed):
+    links, seen = neighbours(2, round_trip_ms=round_trip_ms)
+    seen[b"n1"] = replace(seen[b"n1"], handshake_age=age, sent=148)
+    times, probes = [], []
+    for now in (100 + step / 2 for step in range(20)):
+        links.observe(seen, now)
+        for setting in links.settings(seen, now)[0]:
+            assert (setting.anew, links.pause(now)) == (True, 0.5)
+            seen[b"n1"] = Seen(setting.allowed, keepalive=0)
+            times.append(now)
+        probes += links.probed()
+    assert (times, probes, links.pause(110)) == (renewed, probed, 1.5)
+
+
+def test_a_neighbour_is_never_relayed_and_other_sites_are_still_probed():
+    own, near = (node(name, neighbour=True, required=True) for name in "an")
+    links = links_of(own, near, RELAY, PEER)
+    for now in (0, 100):
+        allowed = {one.key: one.allowed for one in links.settings({b"n": Seen()}, now)[0]}
+        assert (f"{tunnel_address_of('n')}/32" in allowed[b"n"], links.probed()) == (True, ["r", "b"])

@@ -105,6 +105,28 @@ def test_a_swarm_on_one_private_network_has_no_tunnels():
     assert not any(leader.held.values())
 
 
+def test_a_new_swarm_has_tunnels_in_its_private_network_and_a_relay_only_for_other_sites():
+    leader = Leader(node("m1", "10.0.0.1"), policy=NodeTunnels.NODE_TUNNELS_ALWAYS)
+    assert (WireGuard(leader, "m1").links.peers, wan_mtu(leader.held["m1"])) == ({}, 0)
+    leader.set(node("w1", "10.0.0.2"))
+    here = WireGuard(leader, "w1")
+    here.step(0)
+    assert (here.links.ways(999).keys(), here.endpoints, leader.relays()) == ({"m1"}, {"m1": ["10.0.0.1"]}, set())
+    leader.set(HOMES[0])
+    assert ({one.id for one in leader.held["w1"].values() if one.neighbour}, leader.relays()) == ({"m1", "w1"}, {"m1"})
+    leader.set(HOMES[0], removed=True)
+    assert not leader.relays()
+
+
+@pytest.mark.parametrize(("count", "is_cut_off"), [(0, False), (1, True)])
+def test_only_a_single_machine_needs_no_wireguard(count, is_cut_off):
+    without = node("m1", "10.0.0.1")
+    without.description.reach.ClearField("key")
+    assert (
+        any(node_tunnels([without, *[node("w1", "10.0.0.2")] * count], NodeTunnels.NODE_TUNNELS_ALWAYS)) == is_cut_off
+    )
+
+
 def test_a_node_without_a_tunnel_key_gets_no_tunnel_assignments():
     keyless = node("w1", "203.0.113.9")
     keyless.description.reach.ClearField("key")
@@ -241,7 +263,7 @@ def test_an_invalid_reach_report_is_sanitized():
 
 def test_the_wg_dump_is_parsed():
     dump = "cHJpdmF0ZQ==\tcHVibGlj\t51822\toff\nYQ==\t(none)\t(none)\t244.0.0.1/32,240.0.0.0/6\t0\t148\t0\t25\n"
-    assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148, "(none)")}
+    assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148, "(none)", 0, 25)}
 
 
 def test_doctor_reports_an_unreachable_tunnel_and_a_node_without_wireguard():

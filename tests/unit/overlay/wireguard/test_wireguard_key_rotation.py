@@ -3,10 +3,11 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from flota.base import conditions
 from flota.overlay.desired.tunnel_keys import SESSION_LIFE, OwnKeys, is_known
 from flota.overlay.errors import KernelRefused
 from flota.overlay.wireguard import key_rotation
@@ -110,3 +111,24 @@ async def test_a_rotation_can_be_advanced_without_the_peers(node: Node) -> None:
     for step in ((2, 1), (2, 2), (1, 2)):
         assert await node.changes.get() == step
         node.rotation.advance()
+
+
+@pytest.mark.parametrize("is_in_use", [True, False])
+@virtual
+async def test_the_key_stays_while_a_vpn_has_the_next_port_or_only_pauses(monkeypatch, is_in_use):
+    now, keys, change = asyncio.get_running_loop().time, OwnKeys.first(NOW), AsyncMock(side_effect=OSError)
+    monkeypatch.setattr(key_rotation, "seconds_until", lambda moment: moment - NOW - now())
+    reports = Mock(Code=conditions.Code)
+    monkeypatch.setattr(key_rotation, "conditions", reports)
+
+    async def is_taken():
+        # The VPN pauses just when the key is due, and ends later.
+        return now() < 990 or 1100 < now() < 1200
+
+    rotation = Rotation(lambda: keys, change, AsyncMock(), AsyncMock(), is_taken, lambda: is_in_use, life=1000)
+    running = asyncio.create_task(rotation.run())
+    await asyncio.sleep(2190)
+    assert (change.called, reports.report.called, reports.clear.called) == (False, is_in_use, not is_in_use)
+    assert all("UDP 51820" in call.args[2] for call in reports.report.call_args_list)
+    await asyncio.sleep(20)
+    assert (running.cancel(), change.called, reports.clear.called) == (True, True, True)
