@@ -1,21 +1,24 @@
 """What a service's last deploy has named (see unnamed.py). Pure.
 
 flota's deploys record that in the stack's revisions. Docker's client stores none, so its deploys are recorded in
-Service.as_given.
+Service.as_given, and in a label of each shared secret and config.
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Any, NamedTuple
 
 from flota.specs.ownership import SHARED
 from flota.specs.sharing import shared_with
 from flota.stacks.records import is_failure, unpack
-from flota.stacks.unnamed import REPLICAS, SHARING, entries_of, sharing_entries
+from flota.stacks.unnamed import REPLICAS, entries_of, protections, sharing_entries
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
+
+# The sharing that the file of a `docker stack deploy` has given a secret or config. flota's deploys remove the label.
+NAMED_SHARING = "flota.stack.named-sharing"
 
 
 class DockerDeploy(NamedTuple):
@@ -87,12 +90,14 @@ class LastDeploys:
         if docker.deployed_at and revisions:
             if docker.deployed_at < revisions[0].content.deployed_at.ToNanoseconds() / 1e9:
                 return named
-            named = {entry for entry in named if entry != REPLICAS and not entry.startswith(SHARING)}
+            named = protections(named)
         return named | sharing_entries(set(docker.shared)) | ({REPLICAS} if docker.names_replicas else set())
 
-    def unnamed_sharing(self, entry: str, stacks: frozenset[str]) -> set[str]:
-        """Like `unnamed`, for a secret or config, given as "KIND NAME", that is shared with `stacks`."""
-        was_deployed = False
+    def unnamed_sharing(self, entry: str, labels: Mapping[str, str]) -> set[str]:
+        """Like `unnamed`, for a secret or config, given as "KIND NAME", that has these labels."""
+        stacks, was_deployed = shared_with(labels), False
+        if NAMED_SHARING in labels:
+            return sharing_entries(stacks - shared_with({SHARED: labels[NAMED_SHARING]}))
         for revision in self._revisions if stacks else ():
             if entry in revision.content.sharing:
                 return sharing_entries(stacks - shared_with({SHARED: revision.content.sharing[entry]}))

@@ -21,7 +21,6 @@ from flota.specs.ownership import SHARED, TAKEN_OVER
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import becomes_job, comparable, has_job_mode, is_another
-from flota.specs.sharing import shared_with
 from flota.specs.versions import (
     KINDS,
     OBJECT,
@@ -36,11 +35,11 @@ from flota.specs.versions import (
     number_of,
 )
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
-from flota.stacks import unnamed
+from flota.stacks import successors, unnamed
 from flota.stacks.difference import Baseline, Update, by_names, differing_fields
 from flota.stacks.key_changes import Change as Change
 from flota.stacks.key_changes import compared, compose_keys, fields_compared
-from flota.stacks.last_deploys import LastDeploys
+from flota.stacks.last_deploys import NAMED_SHARING, LastDeploys
 from flota.stacks.model import Stack, StackState
 from flota.stacks.one_shots import as_job, may_be_converted, run_once
 from flota.stacks.pruning import deployed, entry
@@ -192,9 +191,6 @@ def plan(
     files = _FilePlanner(stack, stack_state, since, last_deploys)
     steps += files.declared_steps(same_secret)
     steps += files.restoring_steps()
-    services = _ServicePlanner(stack, stack_state, since, resolve_image, leaves_jobs, last_deploys)
-    for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
-        steps.append(services.step(with_versions(service, files.versions["secret"], files.versions["config"])))
     leftovers = _leftovers(stack, stack_state)
     own = deployed(stack_state, leftovers, revisions)
 
@@ -203,7 +199,12 @@ def plan(
             return (undoes_additions or entry(kind, name) in own) and (since is None or since.may_remove(name))
         return entry(kind, name) in own and not keep_objects and (kind != "secret" or name not in keep_secrets)
 
-    steps += [_left(kind, name, prune, stack_state) for kind, name in leftovers if is_removable(kind, name)]
+    left = [_left(kind, name, prune, stack_state) for kind, name in leftovers if is_removable(kind, name)]
+    pruned = [step.name for step in left if (step.kind, step.action) == ("service", "remove")]
+    services = _ServicePlanner(stack, stack_state, since, resolve_image, leaves_jobs, last_deploys, pruned)
+    for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
+        steps.append(services.step(with_versions(service, files.versions["secret"], files.versions["config"])))
+    steps += left
     objects = tuple(sorted(own.union(files.declared)))
     return DeployPlan(stack.name, tuple(steps), objects, files.used(), sharing=files.declared)
 
@@ -277,7 +278,8 @@ class _FilePlanner:
         name = spec.annotations.name
         labels = labels_wanted(spec, existing)
         live = existing.spec.annotations.labels
-        entries = self._last_deploys.unnamed_sharing(entry(kind, full_name(existing)), shared_with(live))
+        entries = self._last_deploys.unnamed_sharing(entry(kind, full_name(existing)), live)
+        labels.pop(NAMED_SHARING, None)
         kept = unnamed.keep_sharing(labels, live, entries)
         changes = compared({"labels": dict(existing.spec.annotations.labels)}, {"labels": labels})
         activating = self._activation(kind, existing) if name == name_of(existing) else {}
@@ -319,6 +321,7 @@ class _ServicePlanner:
         resolve_image: str,
         leaves_jobs: bool,
         last_deploys: LastDeploys,
+        pruned: Iterable[str],
     ) -> None:
         self._stack = stack
         self._state = state
@@ -328,6 +331,16 @@ class _ServicePlanner:
         self._one_shots = run_once(stack.services)
         self._last_deploys = last_deploys
         self._network_names = {id: network.spec.annotations.name for id, network in state.all_networks.items()}
+        self._formers = [former for former in self._left_behind(pruned) if former.entries]
+
+    def _left_behind(self, pruned: Iterable[str]) -> Iterator[successors.Former]:
+        services = self._state.services
+        for service in (services[name] for name in pruned):
+            yield successors.Former(service.id, self._trusted(service.spec), self._last_deploys.unnamed(service, set()))
+        for spec in self._stack.services:
+            live = services.get(spec.annotations.name, Service())
+            if (vacated := successors.vacated_ports(live.spec, spec)).endpoint.ports:
+                yield successors.Former(live.id, vacated, self._last_deploys.unnamed(live, set()))
 
     def step(self, spec: ServiceSpec) -> Step:
         name = spec.annotations.name
@@ -383,10 +396,11 @@ class _ServicePlanner:
         name = spec.annotations.name
         existing = self._state.services.get(name, Service())
         kept = []
-        if entries := self._unnamed(existing, spec):
+        if (entries := self._unnamed(existing, spec)) or self._formers:
             asked, spec = spec, copy.deepcopy(spec)
-            kept = unnamed.keep(spec, self._trusted(existing.spec), entries)
-            if fields is not None:
+            kept = successors.inherit(spec, self._state.services.get(name), self._formers_for(asked))
+            kept += unnamed.keep(spec, self._trusted(existing.spec), entries)
+            if fields is not None and existing.id:
                 # Of the fields that the kept entries affect, write only those that still differ.
                 affected = differing_fields(asked, spec)
                 differing = differing_fields(by_names(existing.spec, self._network_names), spec)
@@ -404,14 +418,14 @@ class _ServicePlanner:
         entries = self._last_deploys.unnamed(existing, named)
         return entries if self._stack.restored is None else unnamed.compatible(spec, existing.spec, entries)
 
+    def _formers_for(self, spec: ServiceSpec) -> list[successors.Former]:
+        if self._stack.restored is None or spec.annotations.name in self._state.services:
+            return self._formers
+        return [one._replace(entries=unnamed.compatible(spec, one.spec, one.entries)) for one in self._formers]
+
     def _trusted(self, live: ServiceSpec) -> ServiceSpec:
         """Return `live` without backup commands through which an operator could use the service's new host access."""
-        if live.annotations.name not in self._state.untrusted_commands:
-            return live
-        trusted = copy.deepcopy(live)
-        for backup in trusted.backups:
-            backup.before = backup.after = backup.verify_command = ""
-        return trusted
+        return unnamed.without_commands(live) if live.annotations.name in self._state.untrusted_commands else live
 
 
 def _unwritten(job: Step) -> Step:

@@ -41,7 +41,7 @@ def entries_of(spec: ServiceSpec) -> set[str]:
         entries.add(_LOST_AFTER)
     if spec.allow_from:
         entries.add(_ALLOW_FROM)
-    entries.update(_port_entry(port) for port in spec.endpoint.ports if port.allow)
+    entries.update(port_entry(port) for port in spec.endpoint.ports if port.allow)
     entries.update(_backup_entry(plan, spec) for plan in spec.backups)
     for mount in filter(is_copied, spec.task.container.mounts):
         entries.update(_copy_entry(field, mount) for field in _set_fields(mount) & _OF_COPIES.keys())
@@ -50,6 +50,11 @@ def entries_of(spec: ServiceSpec) -> set[str]:
 
 def sharing_entries(stacks: Set[str]) -> set[str]:
     return {SHARING + stack for stack in stacks}
+
+
+def protections(entries: Set[str]) -> set[str]:
+    """Return the entries that neither scale nor share a service."""
+    return {entry for entry in entries if entry != REPLICAS and not entry.startswith(SHARING)}
 
 
 def keep(spec: ServiceSpec, live: ServiceSpec, entries: Set[str]) -> list[str]:
@@ -93,6 +98,14 @@ def has_commands(plan: BackupPlan) -> bool:
     return bool(plan.before or plan.after or plan.verify_command)
 
 
+def without_commands(spec: ServiceSpec) -> ServiceSpec:
+    """Return a copy without the commands of its backups."""
+    plain = copy.deepcopy(spec)
+    for backup in plain.backups:
+        backup.before = backup.after = backup.verify_command = ""
+    return plain
+
+
 def keep_sharing(labels: MutableMapping[str, str], live: MutableMapping[str, str], entries: Set[str]) -> list[str]:
     """Like `keep`, for the labels of a service, secret or config."""
     present, named = shared_with(live), shared_with(labels)
@@ -116,7 +129,7 @@ def _keep_settings(spec: ServiceSpec, live: ServiceSpec, entries: Set[str]) -> I
         yield _ALLOW_FROM
 
 
-def _port_entry(port: PortConfig) -> str:
+def port_entry(port: PortConfig) -> str:
     protocol = PortConfig.Protocol.Name(port.protocol).removeprefix("PROTOCOL_").lower()
     parts = (port.host_address or port.interface, port.published_port, port.target_port)
     return f"allow of port {':'.join(str(part) for part in parts if part)}/{protocol}"
@@ -124,15 +137,34 @@ def _port_entry(port: PortConfig) -> str:
 
 def _keep_allow(spec: ServiceSpec, live: ServiceSpec, entries: Set[str]) -> Iterator[str]:
     """A port whose number or address changes stays restricted."""
-    former = {_port_entry(port): port for port in live.endpoint.ports}
-    wanted = {_port_entry(port): port for port in spec.endpoint.ports}
+    former = {port_entry(port): port for port in live.endpoint.ports}
+    wanted = {port_entry(port): port for port in spec.endpoint.ports}
     for entry, port in wanted.items():
         if entry in entries:
             port.allow[:] = former[entry].allow
             yield entry
     replaced = [port for entry, port in former.items() if entry in entries and entry not in wanted]
     added = [port for entry, port in wanted.items() if entry not in former]
-    yield from map(_port_entry, inherit_allow(added, replaced))
+    yield from map(port_entry, inherit_allow(added, replaced))
+    # If both numbers change, any new port may be the restricted one. Several are paired in their order.
+    gone = [port for entry, port in former.items() if entry not in wanted]
+    ended, fresh = _unrelated(replaced, added), [port for port in _unrelated(added, gone) if not port.allow]
+    for protocol in sorted({port.protocol for port in ended}):
+        lists = [port.allow for port in ended if port.protocol == protocol]
+        for index, port in enumerate(port for port in fresh if port.protocol == protocol):
+            port.allow[:] = lists[min(index, len(lists) - 1)]
+            yield port_entry(port)
+
+
+def _unrelated(ports: list[PortConfig], others: list[PortConfig]) -> list[PortConfig]:
+    """Return the ports that have neither number in common with one of the others."""
+    published = {(port.protocol, port.published_port) for port in others if port.published_port}
+    targets = {(port.protocol, port.target_port) for port in others}
+    return [
+        port
+        for port in ports
+        if (port.protocol, port.published_port) not in published and (port.protocol, port.target_port) not in targets
+    ]
 
 
 def _successor(mount: Mount, spec: ServiceSpec) -> Mount | None:

@@ -50,6 +50,11 @@ class Call:
         return HEADERS
 
     @property
+    def is_from_docker(self) -> bool:
+        """Whether Docker's own command line sends the request."""
+        return self.request.headers.get("User-Agent", "").startswith("Docker-Client/")
+
+    @property
     def version(self) -> tuple[int, int]:
         """The client's API version; the newest when the path has none."""
         text = self.request.match_info.get("version", "")

@@ -4,20 +4,32 @@ import asyncio
 from collections.abc import Collection
 from typing import TypeVar
 
+import grpc
+
 from flota.base.wall_time import wall_time
-from flota.docker_api.http import Call
+from flota.docker_api import deploy_progress
+from flota.docker_api.http import BACKEND, Call
 from flota.docker_api.translation.fields import Fields
+from flota.model.error_reasons import Reason
 from flota.model.stack_records import RECORD
-from flota.specs.ownership import STACK
+from flota.rpc.errors import reason_of
+from flota.specs.ownership import SHARED, STACK
 from flota.specs.sharing import shared_with
-from flota.specs.versions import File, full_name, owner_of
+from flota.specs.versions import File, full_name, kind_of, owner_of
 from flota.stacks import unnamed
-from flota.stacks.last_deploys import DockerDeploy, LastDeploys
+from flota.stacks.last_deploys import NAMED_SHARING, DockerDeploy, LastDeploys
 from flota.stacks.model import StackState
-from flota.stacks.pruning import external_by_hand
+from flota.stacks.pruning import entry, external_by_hand
 from flota.stacks.records import REVISION, from_config
+from flota.stacks.successors import Former, inherit
 from flota.stacks.translation.names import IMAGE
-from flota.v1.control_pb2 import ListConfigsRequest, ListFilters, ListServicesRequest
+from flota.v1.control_pb2 import (
+    CreateServiceRequest,
+    CreateServiceResponse,
+    ListConfigsRequest,
+    ListFilters,
+    ListServicesRequest,
+)
 from flota.v1.objects_pb2 import Config, Secret, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import GetStackRequest, StoredRevision
@@ -34,15 +46,64 @@ def last_deploy(call: Call, given: Fields, asked: ServiceSpec, stored: Service |
     return DockerDeploy.of(stored) if stored is not None else DockerDeploy([])
 
 
-async def keep_unnamed(call: Call, given: Fields, asked: ServiceSpec, stored: Service) -> list[str]:
+async def keep_unnamed(call: Call, given: Fields, asked: ServiceSpec, stored: Service | None) -> list[str]:
     """If the request is a deploy, add the entries that no file has named to its spec. Returns warnings."""
     named = unnamed.entries_of(asked) | ({unnamed.REPLICAS} if asked.replicated.HasField("replicas") else set())
-    if not _is_deploy(call, given, asked) or unnamed.entries_of(stored.spec) <= named:
+    if not _is_deploy(call, given, asked):
         return []
-    last_deploys = LastDeploys(await _revisions(call, asked.annotations.labels[STACK]))
-    entries = await asyncio.to_thread(last_deploys.unnamed, stored, named)
-    kept = unnamed.keep(asked, stored.spec, entries)
+    # Docker's files cannot name a protection, so they end none.
+    formers = [Former(one.id, _trusted(one), unnamed.entries_of(one.spec)) for one in deploy_progress.pruned(call)]
+    kept = inherit(asked, stored, formers)
+    if stored is not None and (missing := unnamed.entries_of(stored.spec) - named):
+        last_deploys = LastDeploys(await _revisions(call, asked.annotations.labels[STACK]))
+        entries = await asyncio.to_thread(last_deploys.unnamed, stored, named)
+        kept += unnamed.keep(asked, stored.spec, entries | unnamed.protections(missing))
     return [f"service {asked.annotations.name}: {unnamed.described(kept)}"] if kept else []
+
+
+def _trusted(pruned: Service) -> ServiceSpec:
+    """Only the managers know whether a successor has host access, which an operator's commands must not get."""
+    return unnamed.without_commands(pruned.spec) if pruned.written_by_operator else pruned.spec
+
+
+async def keep_sharing(call: Call, asked: Annotations, stored: File) -> None:
+    """If the request is a deploy, add the sharing that no file has named to the labels of a secret or config."""
+    note_sharing(call, asked)
+    stack, live = asked.labels.get(STACK), stored.spec.annotations.labels
+    if call.is_from_docker and stack and (live.get(SHARED) or NAMED_SHARING in live):
+        # An empty record counts too, as it replaces that of an earlier deploy by flota.
+        asked.labels.setdefault(NAMED_SHARING, "")
+        last_deploys, name = LastDeploys(await _revisions(call, stack)), entry(kind_of(stored), full_name(stored))
+        unnamed.keep_sharing(asked.labels, live, await asyncio.to_thread(last_deploys.unnamed_sharing, name, live))
+
+
+def note_sharing(call: Call, asked: Annotations) -> None:
+    """If a deploy writes this secret or config, record the sharing that its file names."""
+    if deploy_progress.is_deploying(call) and asked.labels.get(SHARED):
+        asked.labels[NAMED_SHARING] = asked.labels[SHARED]
+
+
+async def create(call: Call, given: Fields, request: CreateServiceRequest) -> CreateServiceResponse:
+    """Create a service. If a deploy is refused for a former writer, which its file may have, its repetition is not."""
+    name, refused = request.spec.annotations.name, call.request.app[BACKEND].refused_writers
+    request.deployed_services[:] = note_deployed(call, request.spec)
+    request.awaits_former_writer = name in refused or not _is_deploy(call, given, request.spec)
+    refused.discard(name)
+    try:
+        return await call.backend.control.CreateService(request)
+    except grpc.aio.AioRpcError as error:
+        if reason_of(error) is Reason.FORMER_WRITER:
+            refused.add(name)
+        raise
+
+
+def note_deployed(call: Call, spec: ServiceSpec) -> list[str]:
+    """Add the service to those that the file of a running deploy is known to have, and return them all."""
+    known = call.request.app[BACKEND].deployed_services.get(spec.annotations.labels.get(STACK, ""))
+    if known is None:
+        return []
+    known.add(spec.annotations.name)
+    return sorted(known)
 
 
 async def check_not_handed_back(call: Call, annotations: Annotations) -> None:
@@ -53,9 +114,8 @@ async def check_not_handed_back(call: Call, annotations: Annotations) -> None:
 
 async def without_external(call: Call, label_filters: Collection[str], listed: list[F]) -> list[F]:
     """Omit the objects that a stack's removal keeps from a listing by its label, which `docker stack rm` removes."""
-    stacks = {text.removeprefix(f"{STACK}=") for text in label_filters if text.startswith(f"{STACK}=")}
     kept: set[str] = set()
-    for stack in stacks.intersection(map(owner_of, listed)):
+    for stack in deploy_progress.stacks_in(label_filters).intersection(map(owner_of, listed)):
         request = ListServicesRequest(filters=ListFilters(labels={STACK: stack}))
         services = (await call.backend.control.ListServices(request)).services
         own: dict[str, File] = {full_name(obj): obj for obj in listed if owner_of(obj) == stack}
@@ -76,6 +136,7 @@ async def _revisions(call: Call, stack: str) -> list[StoredRevision]:
 
 def _is_deploy(call: Call, given: Fields, asked: ServiceSpec) -> bool:
     """Whether Docker's client builds the spec from a file. Its other commands write back the shown `Runtime`."""
-    is_docker = call.request.headers.get("User-Agent", "").startswith("Docker-Client/")
     labels = asked.annotations.labels
-    return is_docker and STACK in labels and IMAGE in labels and not given.part("TaskTemplate").text("Runtime")
+    return (
+        call.is_from_docker and STACK in labels and IMAGE in labels and not given.part("TaskTemplate").text("Runtime")
+    )

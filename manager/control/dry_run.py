@@ -9,12 +9,13 @@ from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.services import create_as_requested, findings_of, update_as_requested
 from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.services import of_changes
-from flota.manager.homes.placement import lost_writers, shared_volumes
+from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation, networks, secrets_and_configs, services
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, PermissionDenied
 from flota.specs.findings import to_message
+from flota.stacks import lost_writers
 from flota.v1.control_pb2 import CheckChangesRequest, CheckChangesResponse
 
 
@@ -31,11 +32,11 @@ class Checking(ControlBase):
                     raise InvalidArgument("a change is of no kind that this manager knows: upgrade flota")
                 call = getattr(change, word)
                 try:
-                    await op.attempt(tx, partial(_try, op, word, call))
+                    await op.attempt(tx, partial(_try, op, word, call, bool(request.deployed_stack)))
                 except FlotaError as error:
                     if request.only_asks and isinstance(error, PermissionDenied):
                         return CheckChangesResponse(denied=str(error))
-                    raise _named(error, word.partition("_")[2], _name(call)) from None
+                    raise _named(error, word.partition("_")[2], _name(tx, call)) from None
                 # Yield, because a stack may be large and this event loop also sends Raft heartbeats. Later iterations
                 # may therefore see concurrent writes.
                 await asyncio.sleep(0)
@@ -55,7 +56,7 @@ async def _check_data_kept(tx: Transaction, request: CheckChangesRequest, change
     # A rollback is never refused, and a service that replaces one of Docker's stays as it is.
     if any(one.update_service.rollback or one.create_service.defers_ports for one in request.changes):
         return
-    declared = {_name(call) for one in request.changes for call in (one.create_service, one.update_service)}
+    declared = {_name(tx, call) for one in request.changes for call in (one.create_service, one.update_service)}
     of_stack = tx.services.by("stack", request.deployed_stack) if request.deployed_stack else ()
     lost = lost_writers.undeclared(of_stack, declared)
     for before, after in changes:
@@ -74,7 +75,7 @@ def _named(error: FlotaError, kind: str, name: str) -> FlotaError:
     return named
 
 
-def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:
+def _try(op: Operation, word: str, call: Any, is_deploy: bool, tx: Transaction) -> None:
     match word:
         case "create_network":
             networks.create_network(tx, op, spec_of("network", call))
@@ -85,11 +86,12 @@ def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:
         case "create_service":
             create_as_requested(tx, op, call, spec_of("service", call))
         case "update_service":
-            update_as_requested(tx, op, call)
+            update_as_requested(tx, op, call, is_deploy=is_deploy)
         case _:
-            services.remove_service(tx, op, call.service_id)
+            services.remove_service(tx, op, call.service_id, prunes=call.prunes)
 
 
-def _name(call: Any) -> str:
-    name: str = call.spec.annotations.name if hasattr(call, "spec") else call.service_id
+def _name(tx: Transaction, call: Any) -> str:
+    named = call if hasattr(call, "spec") else tx.services.get(call.service_id)
+    name: str = call.service_id if named is None else named.spec.annotations.name
     return name

@@ -9,6 +9,7 @@ from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.hand_backs import check_not_handed_back
 from flota.manager.controllers.stacks.lock import clients_lock
 from flota.manager.findings.change import Change, changes_in
+from flota.manager.findings.data import ended_files
 from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation, runs, services
@@ -97,7 +98,8 @@ class Services(ControlBase):
         """
 
         def update(tx: Transaction, op: Operation) -> tuple[Service, Service]:
-            changed = update_as_requested(tx, op, request)
+            is_deploy = clients_lock(tx, stack_of(request.spec.annotations)) is not None
+            changed = update_as_requested(tx, op, request, is_deploy=is_deploy)
             if request.rollback != UpdateServiceRequest.ROLLBACK_PREVIOUS:
                 _check_not_split(tx)
             return next((change.before for change in changes_in(tx) if change.before), changed), changed
@@ -144,11 +146,15 @@ class Services(ControlBase):
     async def RemoveService(self, request: RemoveServiceRequest, context: Any) -> RemoveServiceResponse:
         """Remove a service. The orchestrators then stop and delete its tasks."""
 
-        def remove(tx: Transaction, op: Operation) -> Change:
-            services.remove_service(tx, op, request.service_id)
-            return next(change for change in changes_in(tx) if change.after is None)
+        def remove(tx: Transaction, op: Operation) -> tuple[Change, list[Finding]]:
+            services.remove_service(tx, op, request.service_id, prunes=request.prunes)
+            change = next(change for change in changes_in(tx) if change.after is None)
+            # Only the tasks know of the files, and they go as soon as the removal is stored.
+            return change, list(ended_files(tx, change))
 
-        return RemoveServiceResponse(findings=to_message(await self._findings(await self._operate(remove))))
+        change, files = await self._operate(remove)
+        findings = await self._findings(change)
+        return RemoveServiceResponse(findings=to_message([*files, *(one for one in findings if one not in files)]))
 
     async def ListServiceStatuses(
         self, request: ListServiceStatusesRequest, context: Any
@@ -202,11 +208,20 @@ def create_as_requested(
 ) -> Service:
     """Carry out a CreateService request, whose checked spec is `spec`."""
     return services.create_service(
-        tx, op, spec, id, request.as_given, replaces_docker=request.defers_ports, deployed=request.deployed_services
+        tx,
+        op,
+        spec,
+        id,
+        request.as_given,
+        replaces_docker=request.defers_ports,
+        deployed=request.deployed_services,
+        awaits_former_writer=request.awaits_former_writer,
     )
 
 
-def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRequest) -> Service:
+def update_as_requested(
+    tx: Transaction, op: Operation, request: UpdateServiceRequest, *, is_deploy: bool = False
+) -> Service:
     """Carry out an UpdateService request, which is either an update or a rollback."""
     if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS:
         before = find(tx.services, "service", request.service_id)
@@ -216,7 +231,14 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
     spec = spec_of("service", request)
     _keep_replicas(find(tx.services, "service", request.service_id), spec)
     return services.update_service(
-        tx, op, request.service_id, spec, request.version, request.as_given, explicit_monitors=request.explicit_monitors
+        tx,
+        op,
+        request.service_id,
+        spec,
+        request.version,
+        request.as_given,
+        explicit_monitors=request.explicit_monitors,
+        is_clients_deploy=is_deploy,
     )
 
 

@@ -9,6 +9,7 @@ from flota.manager.findings.change import Change
 from flota.manager.homes.placement import bind_homes, image_volumes
 from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
+from flota.manager.operations.image_volumes import paths_with_own_files
 from flota.manager.store import ReadTables
 from flota.model.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.model.task_states import is_replica
@@ -16,9 +17,11 @@ from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
 from flota.specs.node_names import node_name
 from flota.specs.passwords import hidden
+from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.copies import is_copied
+from flota.specs.volumes.image_volumes import is_disposable
 from flota.specs.volumes.writers import (
     data_binds,
     holds_dependencies,
@@ -39,9 +42,29 @@ def _loss(text: str, remedy: str, key: str = "volumes") -> Finding:
     return Finding(text, Severity.DATA_LOSS, remedy=remedy, key=key)
 
 
-def ended_protection(before: ServiceSpec, after: ServiceSpec | None) -> Iterator[Finding]:
-    """Describe the backups and copies that end when `after` replaces `before`, or when the service is removed."""
-    kept_plans = _backup_plans(after or ServiceSpec())
+def ended_files(tables: ReadTables, change: Change) -> Iterator[Finding]:
+    """Describe the files in an image's VOLUME that a removal deletes, or that a return to several replicas gives up."""
+    before, after = change
+    if before is None or (after is not None and has_one_replica(after.spec)):
+        return
+    for path in paths_with_own_files(tables, before):
+        files = f"the files in its image's VOLUME {path}"
+        if after is None:
+            yield Finding(f"{files} are deleted with it")
+        elif not is_disposable(path, after.spec.task.container.mounts):
+            remedy = f"to keep them, scale it to 1, and mount a named volume there (volumes: [NAME:{path}])"
+            yield _loss(f"with several replicas, {files} end with their task", remedy)
+
+
+def ended_protection(
+    before: ServiceSpec, after: ServiceSpec | None, changed: Iterable[ServiceSpec | None]
+) -> Iterator[Finding]:
+    """Describe the backups and copies that end when `after` replaces `before`, or when the service is removed.
+
+    Those of a removed service go on if one of the `changed` services has them.
+    """
+    heirs = list(filter(None, changed)) if after is None else [after]
+    kept_plans = {key: plan for heir in heirs for key, plan in _backup_plans(heir).items()}
     for (volume, target), plan in _backup_plans(before).items():
         kept = kept_plans.get((volume, target))
         if kept is not None and (kept.schedule or not plan.schedule):
@@ -52,18 +75,14 @@ def ended_protection(before: ServiceSpec, after: ServiceSpec | None) -> Iterator
         else:
             yield _loss(text, "to keep them, add the plan again")
     copies = {
-        mount.source: mount.volume_copies
-        for mount in (after or ServiceSpec()).task.container.mounts
-        if is_copied(mount)
+        mount.source: mount.volume_copies for heir in heirs for mount in heir.task.container.mounts if is_copied(mount)
     }
     for mount in filter(is_copied, before.task.container.mounts):
         wanted, left = mount.volume_copies, copies.get(mount.source, 0)
         text = f"volume {mount.source} is no longer copied to other nodes"
         remedy = f"to keep its copies, give its mount `volume: {{x-flota: {{copies: {wanted}}}}}`"
-        if after is None:
-            yield Finding(text)
-        elif not left:
-            yield _loss(text, remedy)
+        if not left:
+            yield Finding(text) if after is None else _loss(text, remedy)
         elif left < wanted:
             yield _loss(f"volume {mount.source} keeps {left} of its {wanted} copies", remedy)
 

@@ -51,7 +51,8 @@ async def of_changes(
 def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_deploy: bool) -> Iterator[str]:
     before, after = change
     if before is not None:
-        yield from data.ended_protection(before.spec, None if after is None else after.spec)
+        yield from data.ended_protection(before.spec, None if after is None else after.spec, specs.values())
+        yield from data.ended_files(tx, change)
         yield from data.released_addresses(before, None if after is None else after.spec)
     if after is None:
         return

@@ -105,11 +105,17 @@ def _receives(tx: Transaction, mount: Mount, holder: Task, path: str) -> bool:
     return all(volume.is_empty or volume.options for volume in reports if volume.name == name)
 
 
+def paths_with_own_files(tables: ReadTables, service: Service) -> list[str]:
+    """Return the VOLUMEs whose files the service's removal deletes."""
+    holder = image_volumes.holder_of(service, tables)
+    directories = (holder or Task()).status.container.kept_volumes
+    paths = image_volumes.paths_at_risk(holder, service.spec.task)
+    return [path for path in paths if not directories.get(path, "").startswith(NAMED)]
+
+
 def check_may_prune(tables: ReadTables, service: Service) -> None:
     """Raise FilesAtRisk if the service's removal would delete files in a VOLUME."""
-    holder = image_volumes.holder_of(service, tables)
-    for path in image_volumes.paths_at_risk(holder, service.spec.task):
-        if holder is not None and not holder.status.container.kept_volumes.get(path, "").startswith(NAMED):
-            command = f"flota service rm {shell_words(service.spec.annotations.name)}"
-            change = f"--prune would delete; remove it with `{command}`, or first deploy it with a mount"
-            raise _refusal(service.spec, path, change)
+    for path in paths_with_own_files(tables, service):
+        command = f"flota service rm {shell_words(service.spec.annotations.name)}"
+        change = f"--prune would delete; remove it with `{command}`, or first deploy it with a mount"
+        raise _refusal(service.spec, path, change)

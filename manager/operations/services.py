@@ -16,11 +16,12 @@ from flota.manager.access.traffic_rights import check_cluster_stays_reachable
 from flota.manager.access.volume_rights import label_new_volumes
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
-from flota.manager.homes.placement import lost_writers, shared_volumes
+from flota.manager.homes.placement import shared_volumes
+from flota.manager.homes.placement.lost_writers import waiting_for
 from flota.manager.operations import gate_status, runs, update_status
 from flota.manager.operations.admission import check_enforceable, check_known_to_all, check_ports_free
 from flota.manager.operations.backup_targets import require_targets
-from flota.manager.operations.image_volumes import check_files_kept
+from flota.manager.operations.image_volumes import check_files_kept, check_may_prune
 from flota.manager.operations.load import keep_scale, scale_rollback_target
 from flota.manager.operations.lookup import find
 from flota.manager.operations.lost_images import check_images_exist
@@ -54,6 +55,7 @@ from flota.model.task_states import REPLICAS, is_wanted
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unsupported
 from flota.specs import passwords
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, mode_of, omits_defaults, with_defaults
+from flota.specs.networks.policy import inherit_allow
 from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_published_by_docker
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rollout.canaries import comparison
@@ -70,8 +72,10 @@ from flota.specs.services.service_tasks import (
     is_job,
     is_outdated,
     is_scheduled,
+    undoes_scaling,
 )
 from flota.specs.volumes.writers import data_binds
+from flota.stacks import lost_writers
 from flota.stacks.last_deploys import DockerDeploy
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate, ReleaseConfig
@@ -92,6 +96,7 @@ def create_service(
     has_passed: bool = False,
     replaces_docker: bool = False,
     deployed: Collection[str] = (),
+    awaits_former_writer: bool = False,
 ) -> Service:
     """Create a service, with a random name if `spec` has none. If `id` exists, this is a retry and nothing changes.
 
@@ -102,7 +107,8 @@ def create_service(
     `replaces_docker`: the replicas keep the directories that they had under Docker. A stopped service leaves its ports
     to Docker until its first start, if Docker publishes one.
 
-    `deployed`: the names of the services that `docker stack deploy` has sent so far.
+    `deployed`: the names of the services that the file of a `docker stack deploy` is known to have. With
+    `awaits_former_writer`, a second copy of another one waits for that one, instead of being refused.
 
     Raises InvalidArgument, PermissionDenied, NotFound (a reference), AlreadyExists (name, port, route), Unsupported.
     """
@@ -134,9 +140,12 @@ def create_service(
     service.restored = has_passed
     if replaces_docker:
         del service.shared_volumes[:]
-    if deployed and features.supports(tx.cluster, features.KEPT_DATA):
+    if deployed:
         others = lost_writers.undeclared(tx.services.by("stack", stack_of(service.spec.annotations)), deployed)
-        service.undeclared_writers.extend(one.id for one in others if lost_writers.common_storage(service, one))
+        if not awaits_former_writer and (why := lost_writers.refusal_of_copy(service, others)):
+            raise FailedPrecondition(why, reason=Reason.FORMER_WRITER)
+        if features.supports(tx.cluster, features.KEPT_DATA):
+            service.undeclared_writers.extend(one.id for one in others if lost_writers.common_storage(service, one))
     if replaces_docker and service.spec.stopped:
         ports = ingress_ports(service.spec.endpoint.ports)
         service.defers_ports = any(is_published_by_docker(port, tx.nodes) for port in ports)
@@ -190,25 +199,29 @@ def update_service(
     *,
     origin: Origin = Origin.REQUEST,
     explicit_monitors: Collection[str] = (),
+    is_clients_deploy: bool = False,
 ) -> Service:
     """Update a service's spec. Any update runs a failed job again.
 
     An unchanged spec resumes a paused update, clears the result of one that was rolled back, and changes nothing else.
 
     `as_given` is the spec as a Docker API client sent it. Docker shows even a no-op update, so a no-op with `as_given`
-    is stored, but keeps the rollback target.
+    is stored, but keeps the rollback target. `is_clients_deploy`: the client of a large stack sends it from its files.
 
     Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode), FailedPrecondition.
     """
     stored = _stored(tx, op, "UpdateService", reference)
     _check_update(tx, stored, spec, version, origin)
-    changed = _with_spec(tx, op, stored, spec, origin, explicit_monitors)
-    if as_given := _storable(as_given):
+    # Only a deploy by Docker's client renews its record; other updates repeat the stored one.
+    docker = DockerDeploy.of(Service(as_given=_storable(as_given)))
+    is_dockers_deploy = docker is not None and bool(docker.deployed_at) and docker != DockerDeploy.of(stored)
+    is_deploy = origin is Origin.FILES or is_dockers_deploy or is_clients_deploy
+    changed = _with_spec(tx, op, stored, spec, origin, explicit_monitors, is_deploy)
+    if as_given:
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
-    # Only a deploy by Docker's client renews its record; other updates repeat the stored one.
-    if origin is Origin.FILES or (as_given and DockerDeploy.of(changed) != DockerDeploy.of(stored)):
-        changed.declared_with[:] = lost_writers.waiting_for(stored, tx)
+    if is_deploy:
+        changed.declared_with[:] = waiting_for(stored, tx)
     runs_again = (
         is_job(changed)
         and not changed.spec.stopped
@@ -254,6 +267,7 @@ def _with_spec(
     spec: ServiceSpec,
     origin: Origin,
     explicit_monitors: Collection[str],
+    is_deploy: bool,
 ) -> Service:
     """Return a copy of the service with the completed and admitted spec.
 
@@ -267,6 +281,10 @@ def _with_spec(
     changed.spec.task.container.registry_auth = login_for(spec, stored.spec)
     _complete(tx, op, changed.spec, stored.spec)
     keep_admins_login(tx, op.caller_in(tx), changed.spec, stored.spec)
+    if is_deploy or origin.is_stack:
+        changed.scaled_from = 0
+    elif changed.spec.replicated != stored.spec.replicated:
+        changed.scaled_from = stored.scaled_from or stored.spec.replicated.replicas
     if changed.spec != stored.spec:
         if not origin.is_stored:
             check_templates_and_patterns(tx, changed.spec, stored)
@@ -274,7 +292,7 @@ def _with_spec(
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
         goes_back = origin.is_stored or origin.is_rollback
-        if not goes_back:
+        if not goes_back and not undoes_scaling(stored, changed):
             check_files_kept(tx, stored, changed.spec)
         if is_another(stored.spec.task, changed.spec.task):
             changed.went_back = goes_back
@@ -444,6 +462,8 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     keep_scale(changed, stored)
     if _keeps_rollback_target(tx, op, changed.spec, stored):
         scale_rollback_target(changed, stored)
+        # The rollback of this update must not open a port that was restricted before it.
+        inherit_allow(changed.previous_spec.endpoint.ports, stored.spec.endpoint.ports)
         if _only_changes_awaited_ports(stored.spec, changed.spec):
             # The user has settled a wait of the update, and a rollback would meet the same wait.
             keep_choice(changed.previous_spec, changed.spec)
@@ -583,9 +603,14 @@ def _begin_rollback(tx: Transaction, op: Operation, changed: Service, stored: Se
     changed.update_status.message = "manually requested rollback" + (f" to revision {revision}" if revision else "")
 
 
-def remove_service(tx: Transaction, op: Operation, reference: str) -> None:
-    """Remove a service, its history and webhook; its tasks are then stopped. Raises NotFound, PermissionDenied."""
+def remove_service(tx: Transaction, op: Operation, reference: str, *, prunes: bool = False) -> None:
+    """Remove a service, its history and webhook; its tasks are then stopped.
+
+    Raises NotFound, PermissionDenied, and FilesAtRisk if a deploy `prunes` it.
+    """
     service = _stored(tx, op, "RemoveService", reference)
+    if prunes:
+        check_may_prune(tx, service)
     tx.remove(service)
     remove_webhooks(tx, HOOK_SERVICE, service.id)
     if (history := tx.histories.get(service.id)) is not None:

@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 from aiohttp import web
 
-from flota.docker_api import local_containers, selection, stack_deploys
+from flota.docker_api import deploy_progress, local_containers, selection, stack_deploys
 from flota.docker_api.failures import HttpFailure
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import container, requests
@@ -24,7 +24,6 @@ from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork, networks_
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Finding
 from flota.specs.ineffective import clean_overlay
-from flota.specs.ownership import STACK
 from flota.v1.containers_pb2 import CreateBridgeRequest, RemoveBridgeRequest
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,
@@ -72,10 +71,8 @@ async def _used(call: Call) -> set[str]:
 async def ls(call: Call) -> web.StreamResponse:
     """List the networks that match the filters."""
     wanted = call.filters(NETWORKS)
-    for label in wanted.get("label"):
-        # This request begins each `docker stack deploy`.
-        if label.startswith(f"{STACK}="):
-            call.backend.deployed_services[label.partition("=")[2]] = set()
+    for stack in deploy_progress.stacks_in(wanted.get("label")):
+        await deploy_progress.on_network_list(call, stack)
     of_swarm, is_current = await _of_swarm(call)
     used = await _used_anywhere(call, is_current) if "dangling" in wanted else set()
     existing = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]

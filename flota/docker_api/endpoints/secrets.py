@@ -52,6 +52,7 @@ async def create_secret(call: Call) -> web.StreamResponse:
     """Create a secret."""
     request = CreateSecretRequest(spec=requests.secret_spec(await call.body()))
     await stack_deploys.check_not_handed_back(call, request.spec.annotations)
+    stack_deploys.note_sharing(call, request.spec.annotations)
     return answer({"ID": (await call.backend.control.CreateSecret(request)).secret.id}, 201)
 
 
@@ -62,6 +63,8 @@ async def update_secret(call: Call) -> web.StreamResponse:
         version=Version(index=call.object_version()),
         spec=requests.secret_spec(await call.body()),
     )
+    stored = await call.backend.control.GetSecret(GetSecretRequest(secret_id=call.name()))
+    await stack_deploys.keep_sharing(call, request.spec.annotations, stored.secret)
     await call.backend.control.UpdateSecret(request)
     return nothing()
 
@@ -101,6 +104,7 @@ async def create_config(call: Call) -> web.StreamResponse:
     """Create a config."""
     request = CreateConfigRequest(spec=requests.config_spec(await call.body()))
     await stack_deploys.check_not_handed_back(call, request.spec.annotations)
+    stack_deploys.note_sharing(call, request.spec.annotations)
     return answer({"ID": (await call.backend.control.CreateConfig(request)).config.id}, 201)
 
 
@@ -111,6 +115,8 @@ async def update_config(call: Call) -> web.StreamResponse:
         version=Version(index=call.object_version()),
         spec=requests.config_spec(await call.body()),
     )
+    stored = await call.backend.control.GetConfig(GetConfigRequest(config_id=call.name()))
+    await stack_deploys.keep_sharing(call, request.spec.annotations, stored.config)
     await call.backend.control.UpdateConfig(request)
     return nothing()
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from flota.docker_api import rotations, stack_deploys
+from flota.docker_api import deploy_progress, rotations, stack_deploys
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import original_spec, requests
 from flota.model.networks.network_options import DEFAULT_NETWORK, HOST, NONE
@@ -18,7 +18,6 @@ from flota.specs.docker_api.filters import select
 from flota.specs.docker_api.swarm_filters import SERVICES
 from flota.specs.docker_json import keep_allow_lists, keep_ours
 from flota.specs.ineffective import clean_service
-from flota.specs.ownership import STACK
 from flota.specs.syntax import traefik
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
@@ -40,6 +39,7 @@ async def ls(call: Call) -> web.StreamResponse:
     wanted = call.filters(SERVICES)
     control = call.backend.control
     statuses = {}
+    await deploy_progress.prune(call)
     answered: ListServicesResponse
     if call.flag("status"):
         answered, counted = await asyncio.gather(
@@ -49,7 +49,10 @@ async def ls(call: Call) -> web.StreamResponse:
     else:
         answered = await control.ListServices(ListServicesRequest())
     found, network = [], await _default_network(call, answered.services)
-    for service in select(SERVICES, wanted, answered.services, Service()):
+    selected = list(select(SERVICES, wanted, answered.services, Service()))
+    if deploy_progress.stacks_in(wanted.get("label")):
+        deploy_progress.on_service_list(call, selected)
+    for service in selected:
         shape = _shown(service, network, defaults=False)
         if service.id in statuses:
             shape["ServiceStatus"] = responses.service_status(statuses[service.id])
@@ -62,6 +65,7 @@ async def ls(call: Call) -> web.StreamResponse:
 
 async def inspect(call: Call) -> web.StreamResponse:
     """One service by id or name."""
+    await deploy_progress.on_inspection(call)
     request = GetServiceRequest(service_id=call.name())
     found = await call.backend.control.GetService(request)
     network = await _default_network(call, [found.service])
@@ -85,7 +89,7 @@ async def _stay_on_default_network(call: Call, asked: ServiceSpec, stored: Servi
     That command appends to the inspected list of networks, which hides an implicitly added default network. Other
     clients send the complete list that they want. The networks `host` and `none` exclude all others.
     """
-    if not asked.task.networks or not call.request.headers.get("User-Agent", "").startswith("Docker-Client/"):
+    if not asked.task.networks or not call.is_from_docker:
         return []
     default = await _default_network(call, [stored])
     was_hidden = "Networks" not in _shown(stored, default, defaults=False)["Spec"]["TaskTemplate"]
@@ -113,8 +117,10 @@ async def create(call: Call) -> web.StreamResponse:
     warnings += await rotations.resolve_external(call, spec, ServiceSpec())
     warnings += _take_login(call, spec)
     as_given = original_spec.remember(given, stack_deploys.last_deploy(call, given, spec, None))
-    request = CreateServiceRequest(spec=spec, as_given=as_given, deployed_services=_note_deployed(call, spec))
-    made = await call.backend.control.CreateService(request)
+    warnings += await stack_deploys.keep_unnamed(call, given, spec, None)
+    with deploy_progress.writing(call, spec.annotations.name):
+        made = await stack_deploys.create(call, given, CreateServiceRequest(spec=spec, as_given=as_given))
+    deploy_progress.on_creation(call, made.service)
     warnings += call.backend.image_warnings.take(spec.task.container.image)
     return answer({"ID": made.service.id, "Warnings": [*warnings, *made.warnings] or None}, 201)
 
@@ -149,8 +155,9 @@ async def update(call: Call) -> web.StreamResponse:
         warnings += await _stay_on_default_network(call, request.spec, stored.service)
         warnings += await rotations.resolve_external(call, request.spec, stored.service.spec)
         warnings += _take_login(call, request.spec)
-        _note_deployed(call, request.spec)
-    done = await call.backend.control.UpdateService(request)
+        stack_deploys.note_deployed(call, request.spec)
+    with deploy_progress.writing(call, request.spec.annotations.name):
+        done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)
     return answer({"Warnings": [*warnings, *done.warnings] or None})
 
@@ -166,15 +173,6 @@ def _take_login(call: Call, spec: ServiceSpec) -> list[str]:
     return []
 
 
-def _note_deployed(call: Call, spec: ServiceSpec) -> list[str]:
-    """Add the service to those that a running `docker stack deploy` has sent, and return them all."""
-    sent = call.backend.deployed_services.get(spec.annotations.labels.get(STACK, ""))
-    if sent is None:
-        return []
-    sent.add(spec.annotations.name)
-    return sorted(sent)
-
-
 async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) -> list[str]:
     """Derive the routes of `asked` from its Traefik labels, if the labels have changed. Returns warnings."""
     if traefik.traefik_labels(asked) == traefik.traefik_labels(stored):
@@ -185,7 +183,8 @@ async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) ->
 
 async def remove(call: Call) -> web.StreamResponse:
     """Remove a service."""
-    await call.backend.control.RemoveService(RemoveServiceRequest(service_id=call.name()))
+    if not deploy_progress.holds_removal(call):
+        await call.backend.control.RemoveService(RemoveServiceRequest(service_id=call.name()))
     return nothing()
 
 

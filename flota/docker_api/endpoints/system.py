@@ -9,7 +9,7 @@ import grpc.aio
 from aiohttp import web
 
 from flota.base.wall_time import wall_time
-from flota.docker_api import local_containers
+from flota.docker_api import deploy_progress, local_containers
 from flota.docker_api.api_versions import NEWEST, OLDEST
 from flota.docker_api.failures import failure_of
 from flota.docker_api.http import Call, Route, answer
@@ -37,6 +37,7 @@ def _text(version: tuple[int, int]) -> str:
 
 async def ping(call: Call) -> web.StreamResponse:
     """OK, with the node's role in a header."""
+    deploy_progress.on_ping(call)
     info = await call.backend.local.Info(InfoRequest())
     headers = {"Swarm": machine.swarm_header(info), "Cache-Control": "no-cache, no-store, must-revalidate"}
     headers["Pragma"] = "no-cache"
@@ -55,6 +56,7 @@ async def version(call: Call) -> web.StreamResponse:
 
 async def info(call: Call) -> web.StreamResponse:
     """Return information about this machine and, if available, its cluster."""
+    deploy_progress.on_info(call)
     local_info = await call.backend.local.Info(InfoRequest())
     swarm = machine.swarm_of(local_info)
     if machine.is_manager(local_info):

@@ -208,3 +208,9 @@ def reason(task: Task) -> str:
     if not text and status.container.exit_code:
         text = f"exit code {status.container.exit_code}"
     return " ".join(text.split()) or "no reason given"
+
+
+def undoes_scaling(before: Service, after: Service) -> bool:
+    """Whether a deploy returns to the replicas that the last one left, and replaces no task. That is never refused."""
+    is_return = 0 < before.scaled_from == after.spec.replicated.replicas and not after.scaled_from
+    return is_return and not is_another(before.spec.task, after.spec.task)

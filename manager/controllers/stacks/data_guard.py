@@ -2,10 +2,10 @@
 
 import asyncio
 
-from flota.manager.homes.placement import lost_writers
-from flota.manager.operations.image_volumes import check_may_prune
+from flota.manager.operations.image_volumes import FilesAtRisk, check_may_prune
 from flota.manager.store import Store
 from flota.rpc.errors import FailedPrecondition
+from flota.stacks import lost_writers
 from flota.stacks.model import StackState
 from flota.stacks.orphaned_data import orphaned_data
 from flota.stacks.plan import DeployPlan
@@ -22,7 +22,10 @@ async def check_data_kept(store: Store, plan: DeployPlan, state: StackState, *, 
     """
     for step in () if is_rollback else plan.steps:
         if (step.kind, step.action) == ("service", "remove"):
-            check_may_prune(store, state.services[step.name])
+            try:
+                check_may_prune(store, state.services[step.name])
+            except FilesAtRisk as error:
+                raise FilesAtRisk(f"{error}; nothing of stack {plan.stack} was changed") from None
     tasks = {name: store.tasks.by("service", service.id) for name, service in state.services.items()}
     nodes = list(store.nodes)
     # The history of tasks is short, so rejected tasks alone do not prove that a service never ran.

@@ -28,8 +28,18 @@ def first_host_access(tx: Transaction, stack: str, spec: ServiceSpec, live: Serv
 
 
 def with_untrusted_commands(tx: Transaction, stack: Stack, existing: Mapping[str, Service]) -> set[str]:
-    """Return the names of the services with backup commands to which `stack` gives their first host access."""
-    names = set()
+    """Return the names of the services with backup commands to which `stack` gives their first host access.
+
+    A service that the files have lost counts if any new one, which may be its successor, has host access.
+    """
+    added = [spec for spec in stack.services if spec.annotations.name not in existing]
+    lost = existing.keys() - {spec.annotations.name for spec in stack.services}
+    names = {
+        name
+        for name in lost
+        if any(map(has_commands, existing[name].spec.backups))
+        if any(first_host_access(tx, stack.name, spec, existing[name].spec) for spec in added)
+    }
     for spec in stack.services:
         live = existing.get(spec.annotations.name, Service()).spec
         if any(map(has_commands, live.backups)) and first_host_access(tx, stack.name, spec, live):

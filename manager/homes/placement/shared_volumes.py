@@ -15,6 +15,7 @@ from flota.model.task_states import is_replica
 from flota.specs.constraints import names_a_node
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.services.service_tasks import undoes_scaling
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, on_loss, written_mounts
 from flota.v1.objects_pb2 import Service
@@ -63,13 +64,21 @@ def observed(service: Service, tables: ReadTables) -> list[str]:
             continue
         if len(node_ids) > 1:
             shared.discard(name)
-        elif name in volumes and not _is_apart(service) and (is_pinned or len(_places(name, service, tables)) == 1):
+        elif name in volumes and not _is_apart(service) and (is_pinned or _has_one_directory(name, service, tables)):
             shared.add(name)
     return sorted(shared)
 
 
+def _has_one_directory(name: str, service: Service, tables: ReadTables) -> bool:
+    """Whether only the replicas' node has the data. Without any, they may merely have left a node for a while."""
+    has_been_spread = len(tables.nodes.by("volume", name)) > 1 and not any(lineages.data_holders(name, tables))
+    return len(_places(name, service, tables)) == 1 and not has_been_spread
+
+
 def refusal(before: Service | None, after: Service, tables: ReadTables) -> str:
     """Return why the change would split a volume, or "". `tables` contain all changes of the deploy."""
+    if before is not None and undoes_scaling(before, after):
+        return ""
     for name, mount in _newly_given(before, after, tables).items():
         places = _places(name, after, tables)
         if len(places) > 1 or (before is not None and name in before.shared_volumes):

@@ -104,6 +104,52 @@ def test_a_protection_follows_its_volume_and_its_port():
     assert spec.endpoint.ports[0].allow == ["10.0.0.0/8"]
 
 
+def allowed(spec) -> dict[int, list[str]]:
+    return {port.published_port: list(port.allow) for port in spec.endpoint.ports if port.allow}
+
+
+def services(text: str) -> Stack:
+    return stack(f"services: {{{text}}}\nvolumes: {{data: }}")
+
+
+@pytest.mark.parametrize(
+    ("ports", "restricted"),
+    [("81:81, 443:443", [81]), ("81:81, 444:443", [81]), ("81:80, 82:82", [81]), ("444:443", []), ("81:81/udp", [])],
+)
+@pytest.mark.parametrize("goes_back", [False, True])
+def test_a_port_stays_restricted_if_both_its_numbers_change(ports, restricted, goes_back):
+    new = services(f"db: {{image: x, ports: {ports.split(', ')}}}")
+    new = stack_of("s", unpack(revision(new).content)) if goes_back else new
+    live = file(**ALLOW, ports="'443:443'")
+    assert allowed(step(new, live).spec) == {number: ["10.0.0.0/8"] for number in restricted}
+    assert not allowed(step(new, live, revision(live)).spec)
+
+
+@pytest.mark.parametrize(
+    ("added", "restricted", "backups"),
+    [
+        ("image: 'x:2', ports: ['81:81']", [81], 0),
+        ("image: y, ports: ['81:80'], volumes: ['data:/db']", [81], 1),
+        ("image: y, ports: ['80:81']", [80], 0),
+        ("image: y, ports: ['81:80']", [], 0),
+    ],
+)
+@pytest.mark.parametrize("goes_back", [False, True])
+def test_a_protection_passes_from_a_pruned_service_to_its_successor(added, restricted, backups, goes_back):
+    new, live = services(f"pg: {{{added}}}"), file(**ALLOW, **BACKUPS, deploy=f"labels: {{{SHARED}: blog}}")
+    new = stack_of("s", unpack(revision(new).content)) if goes_back else new
+    kept = step(new, live, prune=True)
+    assert (list(allowed(kept.spec)), len(kept.spec.backups)) == (restricted, backups)
+    assert ("allow of port" in kept.note, SHARED in kept.spec.annotations.labels) == (bool(restricted), False)
+    for ended in (step(new, live, revision(live), prune=True), step(new, live)):
+        assert ended.spec == ended.declared
+
+
+def test_a_port_that_moves_to_another_service_stays_restricted():
+    new = services("admin: {image: y, ports: ['80:81', '82:80']}, db: {image: x}")
+    assert list(allowed(step(new, file(**ALLOW)).spec)) == [80]
+
+
 def test_a_protection_ends_with_its_volume_and_its_port():
     changed = step(stack("services: {db: {image: x}}"), file(**BACKUPS, **COPIES, **ALLOW))
     assert changed.spec == changed.declared

@@ -64,7 +64,7 @@ async def deploy(
     keep_objects: bool = False,
 ) -> None:
     """Deploy the stack that `prepare` returns."""
-    executor = _Executor(session, name, reporter, options.stall_timeout)
+    executor = _Executor(session, name, reporter, options.stall_timeout, is_deploy=not keep_objects)
     async with deploy_lock(session, name, reporter.say):
         made, changes, refusal = await _plan(session, await prepare(), options, keep_objects)
         if refusal:
@@ -123,7 +123,8 @@ async def _plan(
 def _with_untrusted_commands(stack: Stack, existing: StackState) -> set[str]:
     """Only the managers know what gives host access, so any change of a task that an operator has written may."""
     networks = {id: network.spec.annotations.name for id, network in existing.all_networks.items()}
-    names = set()
+    lost = existing.services.keys() - {spec.annotations.name for spec in stack.services}
+    names = {name for name in lost if existing.services[name].written_by_operator}
     for spec in stack.services:
         live = existing.services.get(spec.annotations.name)
         if live is None or not live.written_by_operator or not any(map(has_commands, live.spec.backups)):
@@ -140,7 +141,7 @@ async def first_refusal(
     request = api.CheckChangesRequest(deployed_stack=stack if is_deploy else "")
     for change in changes:
         if change.action == planned.CREATE or (change.kind == "service" and change.action in planned.WRITES):
-            call = _request(change, versions.get(change.object_id, 0))
+            call = _request(change, versions.get(change.object_id, 0), is_deploy)
             if change.kind in ("secret", "config"):
                 # Omit the data, which may be large or confidential.
                 call.spec.ClearField("data")
@@ -158,7 +159,7 @@ async def first_refusal(
     return None
 
 
-def _request(change: StackChange, version: int = 0) -> Any:
+def _request(change: StackChange, version: int, is_deploy: bool) -> Any:
     """Build the RPC request for a change, such as a CreateNetworkRequest."""
     request = getattr(api, f"{_VERBS[change.action]}{change.kind.title()}Request")()
     if change.action != planned.CREATE:
@@ -167,11 +168,16 @@ def _request(change: StackChange, version: int = 0) -> Any:
         request.spec.CopyFrom(getattr(change, change.kind))
     if change.action == planned.UPDATE:
         request.version.index = version
+    if (change.action, change.kind) == (planned.REMOVE, "service"):
+        request.prunes = is_deploy
     return request
 
 
 class _Executor:
-    def __init__(self, session: Session, name: str, reporter: Reporter, stall_timeout: float | None) -> None:
+    def __init__(
+        self, session: Session, name: str, reporter: Reporter, stall_timeout: float | None, *, is_deploy: bool
+    ) -> None:
+        self._is_deploy = is_deploy
         self._session, self._name, self._reporter, self._stall_timeout = session, name, reporter, stall_timeout
         # `_deployed` is keyed by service name. `_created` and `_changed` hold ids; a created service is in both.
         self._deployed: dict[str, Service] = {}
@@ -230,7 +236,9 @@ class _Executor:
         if change.action == planned.UPDATE:
             get = getattr(api, f"Get{kind.title()}Request")(**{f"{kind}_id": change.object_id})
             version = getattr(await getattr(control, f"Get{kind.title()}")(get), kind).meta.version.index
-        answer = await getattr(control, f"{_VERBS[change.action]}{kind.title()}")(_request(change, version))
+        answer = await getattr(control, f"{_VERBS[change.action]}{kind.title()}")(
+            _request(change, version, self._is_deploy)
+        )
         return not change.HasField("service") or answer.service.meta.version.index != version, answer
 
     async def _remove_quietly(self, kind: str, id: str) -> None:

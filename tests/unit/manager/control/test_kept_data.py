@@ -60,6 +60,18 @@ async def test_a_migrated_cluster_is_neither_refused_nor_gathered_and_can_be_rol
     assert cluster.service("web").spec.task.container.mounts[0].source == "data"
 
 
+async def test_the_rollback_of_an_update_opens_no_port_that_was_restricted_before_it(cluster):
+    asked = spec("web")
+    port = asked.endpoint.ports.add(published_port=80, target_port=80)
+    await create(cluster, asked)
+    port.allow.append("10.0.0.0/8")
+    for allowed in ([], port.allow):
+        await cluster.control.UpdateService(update_of(cluster, "web", spec=asked), None)
+        assert cluster.service("web").previous_spec.endpoint.ports[0].allow == allowed
+        assert not cluster.service("web").previous_spec.task.force_update
+        asked.task.force_update += 1
+
+
 async def test_a_large_stack_is_judged_as_a_whole_before_its_first_change(cluster):
     replicas = CreateServiceRequest(spec=spec("web", 2))
     with pytest.raises(FailedPrecondition, match=SPLIT):

@@ -14,7 +14,7 @@ from flota.stacks.translation.names import IMAGE
 from flota.v1.objects_pb2 import Task
 from tests.unit.manager.control.users import spec, volume
 
-DOCKER = SimpleNamespace(request=SimpleNamespace(headers={"User-Agent": "Docker-Client/28"}))
+DOCKER = SimpleNamespace(is_from_docker=True)
 DEPLOY, UPDATE = {}, {"TaskTemplate": {"Runtime": "container"}}
 
 
@@ -32,7 +32,9 @@ def as_given(body, asked, stored=None):
 async def test_only_a_deploy_declares_the_former_writer(swarm, body, waits):
     former, renamed = writer("s_db"), writer("s_postgres")
     stored = await swarm.do("", services.create_service, former, "", as_given(DEPLOY, former))
-    added = await swarm.do("", partial(services.create_service, deployed=["s_postgres"]), renamed)
+    added = await swarm.do(
+        "", partial(services.create_service, deployed=["s_postgres"], awaits_former_writer=True), renamed
+    )
     former.annotations.labels["note"] = "x"
     await swarm.do("", services.update_service, "s_db", former, None, as_given(body, former, stored))
     assert bool(list(lost_writers.bindings(Task(service_id=added.id), swarm.store))) == waits

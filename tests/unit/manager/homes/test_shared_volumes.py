@@ -43,6 +43,8 @@ HAS_DATA, IS_NEW = "volume data, whose data is on a", "max_replicas_per_node: 1"
     other_replicas_without_a_node=(IS_NEW, None, NEW, service("web", "new", replicas=2, shared_volumes=["new"])),
     unchanged=("", TWO, TWO),
     scaled_down=("", service(replicas=3), TWO),
+    deploy_undoes_a_scaling=("", changed(DB, scaled_from=2), TWO),
+    scaled_back_by_hand=(HAS_DATA, changed(DB, scaled_from=2), changed(TWO, scaled_from=2)),
     shared_before=("", changed(DB, shared_volumes=["data"]), TWO),
     spread_before=("", DB, TWO, node("b", "data")),
     named_node=("", DB, PINNED),
@@ -81,6 +83,7 @@ def test_a_change_records_the_volumes_that_replicas_share(expected, given):
 
 
 SECOND = task("a", of=TWO, id="second", slot=2)
+EMPTY = volume(is_empty=True)
 
 
 @cases(
@@ -89,6 +92,9 @@ SECOND = task("a", of=TWO, id="second", slot=2)
     spread_by_an_earlier_leader=([], SHARING, task("b", of=TWO)),
     member_without_a_node=([], TWO, task("", of=TWO)),
     members_on_one_node_for_now=([], TWO, SECOND, node("b", "data")),
+    empty_and_away_for_now=([], TWO, SECOND, node("a", EMPTY), node("b", EMPTY)),
+    empty_and_never_apart=(["data"], TWO, SECOND, node("a", EMPTY)),
+    only_their_node_has_files=(["data"], TWO, SECOND, node("b", EMPTY)),
     gathered_by_a_constraint=(["data"], PINNED, SECOND, node("b", "data")),
     one_per_node=([], changed(TWO, **LIMIT)),
 )

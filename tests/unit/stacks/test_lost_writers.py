@@ -1,6 +1,6 @@
 """A new service does not write to the storage of one that the file has lost."""
 
-from flota.manager.homes.placement import lost_writers
+from flota.stacks import lost_writers
 from tests.unit.manager.volumes.objects import DB, cases, changed, service
 
 DEVICE = "volume-opt=o=bind,volume-opt=device=/srv/db"

@@ -1,0 +1,198 @@
+"""No client's deploy deletes files, adds a writer or ends a protection. Docker's client is the real one."""
+
+import copy
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+from aiohttp import ClientSession, UnixConnector, web
+
+from flota.docker_api.backend import Backend
+from flota.docker_api.endpoints.routes import ROUTES
+from flota.docker_api.server import application
+from flota.specs.ownership import SHARED, STACK
+from flota.stacks.model import Stack
+from tests.unit.cli.conftest import Ran
+from tests.unit.cli.stacks import deploy, write
+
+pytestmark = pytest.mark.slow
+DOCKER = Path(__file__).parents[3] / ".cache/docker/docker"
+CLIENTS = pytest.mark.parametrize("client", ["flota", "large", "docker"])
+WRITER = "{image: db, volumes: ['data:/data']}"
+
+
+@pytest.fixture
+def docker(swarm, tmp_path):
+    async def serve():
+        backend = Backend(swarm.host)
+        runner = web.AppRunner(application(backend, ROUTES, lambda _: None))
+        await runner.setup()
+        await web.UnixSite(runner, tmp_path / "d").start()
+        return backend, runner
+
+    def docker(*argv: str) -> Ran:
+        command = [DOCKER, "--config", tmp_path, "-H", f"unix://{tmp_path}/d", *argv]
+        done = subprocess.run(command, capture_output=True, text=True, env={}, timeout=60, check=False)
+        return Ran(done.returncode, done.stdout, done.stderr)
+
+    backend, runner = swarm.run(serve())
+    yield docker
+    swarm.run(runner.cleanup())
+    swarm.run(backend.close())
+
+
+@pytest.fixture
+def send(client, flota, docker, tmp_path, monkeypatch):
+    monkeypatch.setattr(Stack, "is_too_large_for_leader", client == "large")
+
+    def send(services: str, *flags: str, rest: str = "") -> Ran:
+        file = write(tmp_path, f"version: '3.8'\nservices: {{{services}}}\nvolumes: {{data: }}\n{rest}")
+        flags = (*flags, "--resolve-image", "never")
+        if client == "docker":
+            return docker("stack", "deploy", "-c", str(file), *flags, "shop")
+        return deploy(flota, file, "--detach", *flags)
+
+    return send
+
+
+def names(swarm) -> list[str]:
+    return sorted(service.spec.annotations.name.removeprefix("shop_") for service in swarm.cluster.store.services)
+
+
+def write_files(swarm, name: str) -> None:
+    """Let the service's first replica report files in its image's VOLUME."""
+    task = copy.deepcopy(swarm.cluster.store.tasks.get(swarm.run(swarm.cluster.add_task(name, 1, "m1")).id))
+    task.spec.CopyFrom(swarm.cluster.service(name).spec.task)
+    task.status.container.kept_volumes["/data"] = f"{task.id}/volumes/0"
+    task.status.container.held_volumes.append("/data")
+    swarm.run(swarm.cluster.put(task))
+
+
+@CLIENTS
+def test_a_prune_that_would_delete_files_changes_nothing(swarm, send):
+    assert send("app: {image: app}, db: {image: db}, old: {image: app}").status == 0
+    write_files(swarm, "shop_db")
+    refused = send("store: {image: db}", "--prune")
+    assert refused.status == 1
+    assert "service shop_db has files in its image's VOLUME /data" in refused.err
+    assert "nothing of stack shop was changed" in refused.err
+    assert names(swarm) == ["app", "db", "old"]
+    assert send("db: {image: db}", "--prune").status == 0
+    assert names(swarm) == ["db"]
+
+
+@pytest.mark.parametrize("client", ["docker"])
+@pytest.mark.parametrize("command", [("stack", "rm", "shop"), ("service", "rm", "shop_db", "shop_app")])
+@pytest.mark.parametrize("by_docker", [False, True])
+def test_a_removal_deletes_the_files_and_flota_names_them(swarm, send, flota, docker, command, by_docker):
+    send("app: {image: app}, db: {image: db}")
+    write_files(swarm, "shop_db")
+    swarm.work()
+    done = (docker if by_docker else flota)(*command)
+    assert (done.status, names(swarm)) == (0, [])
+    assert done.err.count("the files in its image's VOLUME /data are deleted") == (not by_docker)
+
+
+@pytest.mark.parametrize("client", ["docker"])
+def test_a_renamed_writer_is_refused_once_and_then_waits(swarm, send, flota):
+    send(f"db: {WRITER}")
+    assert flota("service", "update", "-d", "--lost-after", "1m", "shop_db").status == 0
+    refused = send(f"pg: {WRITER}")
+    assert (refused.status, names(swarm)) == (1, ["db"])
+    assert all(words in refused.err for words in ("volume shop_data", "--prune", "declare both"))
+    assert send(f"pg: {WRITER}").status == 0
+    assert swarm.cluster.service("shop_pg").undeclared_writers
+    assert (send(f"pg: {WRITER}", "--prune").status, names(swarm)) == (0, ["pg"])
+    assert swarm.cluster.service("shop_pg").spec.lost_after.duration.seconds == 60
+
+
+@pytest.mark.parametrize("client", ["docker"])
+@pytest.mark.parametrize("has_both", [False, True])
+def test_a_client_that_waits_for_its_services_shows_what_its_file_has_lost(swarm, send, tmp_path, has_both):
+    """Debian's client lacks --detach=false, so this sends the requests of a later one."""
+    send(f"db: {WRITER}")
+
+    async def deploy_and_inspect() -> str:
+        connector, headers = UnixConnector(f"{tmp_path}/d"), {"User-Agent": "Docker-Client/28.2.2 (linux)"}
+        async with ClientSession("http://docker", connector=connector, headers=headers) as client:
+
+            async def ask(method: str, path: str, body: dict | None = None) -> dict:
+                return await (await client.request(method, path, json=body)).json()
+
+            db = await ask("GET", "/services/shop_db")
+            await ask("GET", "/info")
+            await ask("GET", "/networks?filters=" + json.dumps({"label": [f"{STACK}=shop"]}))
+            await ask("POST", "/services/create", db["Spec"] | {"Name": "shop_pg"})
+            if has_both:
+                await ask("POST", f"/services/shop_db/update?version={db['Version']['Index']}", db["Spec"])
+            return (await ask("GET", "/services/shop_pg")).get("message", "")
+
+    assert ("volume shop_data, as does service shop_db" in swarm.run(deploy_and_inspect())) != has_both
+    assert names(swarm) == ["db", "pg"][: 1 + has_both]
+
+
+@pytest.mark.parametrize("client", ["docker"])
+def test_writers_that_the_file_has_are_accepted_in_any_order(swarm, send):
+    services = f"db: {WRITER}, twin: {WRITER}"
+    assert send(services).status == 0
+    services += ", dump: {image: db, command: dump, volumes: ['data:/data']}"
+    assert send(services).status == 0
+    assert send(f"{services}, third: {WRITER}", "--prune").status == 0
+    assert not swarm.cluster.service("shop_third").undeclared_writers
+
+
+@pytest.mark.parametrize("client", ["docker"])
+def test_a_later_refusal_names_what_has_been_applied(send):
+    send("old: {image: app}")
+    assert (
+        "already applied: shop_old"
+        in send("new: {image: app, deploy: {mode: global, placement: {constraints: [x]}}}", "--prune").err
+    )
+    assert "already applied" not in send("new: {image: app, deploy: {placement: {constraints: [x]}}}").err
+
+
+@CLIENTS
+def test_a_port_stays_restricted_through_new_numbers_and_a_new_name(swarm, send, flota):
+    send("db: {image: db, ports: ['80:80']}")
+    restrict = "--publish-add", "published=80,target=80,allow=10.0.0.0/8"
+    assert flota("service", "update", "-d", *restrict, "shop_db").status == 0
+    for name, image, port, allow in (("db", "db", 81, 1), ("pg", "db", 82, 1), ("web", "web", 83, 0)):
+        assert send(f"{name}: {{image: {image}, ports: ['{port}:{port}']}}", "--prune").status == 0
+        assert swarm.cluster.service(f"shop_{name}").spec.endpoint.ports[0].allow == ["10.0.0.0/8"] * allow
+
+
+@CLIENTS
+def test_an_unchanged_file_undoes_a_scaling_despite_files(swarm, send, flota):
+    def replicas(count: int, more: str = "") -> Ran:
+        return send(f"db: {{image: db, deploy: {{replicas: {count}}}, {more}}}")
+
+    replicas(2)
+    assert flota("service", "scale", "-d", "shop_db=1").status == 0
+    write_files(swarm, "shop_db")
+    for refused in (flota("service", "scale", "-d", "shop_db=2"), replicas(3), replicas(2, "command: other")):
+        assert "a second replica would lack" in refused.err
+    done = replicas(2)
+    assert (done.status, swarm.cluster.service("shop_db").spec.replicated.replicas) == (0, 2)
+    assert "VOLUME /data end with their task" in done.err
+    assert replicas(1).status == 0
+    assert "a second replica would lack" in replicas(2).err
+
+
+@pytest.mark.parametrize("client", ["docker"])
+@pytest.mark.parametrize("kind", ["secret", "config"])
+def test_docker_ends_only_the_sharing_that_its_file_has_named(swarm, send, tmp_path, kind):
+    write(tmp_path, "x", "key")
+    table = getattr(swarm.cluster.store, f"{kind}s")
+
+    def shared_after(labels: str) -> str:
+        rest = f"{kind}s: {{key: {{file: key, labels: {{{labels}}}}}}}"
+        assert send(f"db: {{image: db, {kind}s: [key]}}", rest=rest).status == 0
+        return table.by_name("shop_key").spec.annotations.labels.get(SHARED, "")
+
+    assert shared_after(f"{SHARED}: blog") == "blog"
+    by_hand = copy.deepcopy(table.by_name("shop_key"))
+    by_hand.spec.annotations.labels[SHARED] = "blog,wiki"
+    swarm.run(swarm.cluster.put(by_hand))
+    assert [shared_after(""), shared_after("")] == ["wiki", "wiki"]
+    assert [shared_after(f"{SHARED}: wiki"), shared_after("")] == ["wiki", ""]
