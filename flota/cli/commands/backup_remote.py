@@ -71,9 +71,7 @@ async def ls(session: Session, target: str, form: str | None, quiet: bool, filte
     """List the backups of the swarm's state at a target."""
     from flota.v1.backups_pb2 import BackupLocation
 
-    backups.print_snapshots(
-        (await session.backups.ListBackups(BackupLocation(target=target))).snapshots, form, quiet, filters
-    )
+    backups.print_snapshots(await session.backups.ListBackups(BackupLocation(target=target)), form, quiet, filters)
 
 
 @click.command(cls=Command, examples=["flota backup rm --from offsite 4f1c09aa"])
@@ -128,12 +126,12 @@ async def _fetch(
     from flota.integrations.restic.repository import Repository, choose
 
     repository = Repository(access)
-    snapshots = await repository.snapshots()
+    listing = await repository.listing()
     if file is None:
-        backups.print_snapshots(snapshots, form, quiet, filters)
+        backups.print_snapshots(listing, form, quiet, filters)
         return
     with replacing(file) as output:
-        await repository.fetch(choose(snapshots, id).id, output.fileno())
+        await repository.fetch(choose(listing.snapshots, id, listing.unreadable).id, output.fileno())
 
 
 @click.command(cls=Command, examples=["flota backup contents --password-file password /mnt/nas/backups"])

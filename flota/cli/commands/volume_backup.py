@@ -121,7 +121,7 @@ async def ls(
     wanted = Filters(filters, backups.SNAPSHOT_FILTERS if volume else backups.STATUS_FILTERS)
     if volume:
         answer = await session.backups.ListBackups(await _location(session, target, volume, node))
-        backups.print_snapshots(answer.snapshots, form, quiet, wanted)
+        backups.print_snapshots(answer, form, quiet, wanted)
     else:
         node_id = (await lookup.node(session, node)).id if node else ""
         await backups.print_statuses(session, target, node_id, form, quiet, wanted)

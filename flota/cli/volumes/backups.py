@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -17,7 +17,7 @@ from flota.client.lines import multiline
 if TYPE_CHECKING:
     from flota.cli.arguments.filters import Filters
     from flota.cli.session import Session
-    from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupSnapshot, VerifyResponse
+    from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupSnapshot, ListBackupsResponse, VerifyResponse
     from flota.v1.objects_pb2 import RestoreTest
 
 TARGET_HELP = "Backup target (default: the planned one, or the only one)."
@@ -102,10 +102,19 @@ async def create(session: Session, request: BackUpRequest, form: str | None) -> 
             echo(f"Backup {described(other.snapshot)} of volume {name} written to {made.target}.")
     outcomes = [("", made), *((f"volume {name}: ", other) for name, other in sorted(made.others.items()))]
     for prefix, one in outcomes:
+        warn_of_unreadable(one.listed, prefix)
         if one.warning:
             echo(f"flota: warning: {prefix}{one.warning}", err=True)
     if errors := [prefix + one.error for prefix, one in outcomes if one.error]:
         raise CommandFailed("; ".join(errors))
+
+
+def warn_of_unreadable(listing: ListBackupsResponse, prefix: str = "") -> None:
+    """Name the backups that a list lacks."""
+    if listing.unreadable:
+        from flota.integrations.restic.repository import unreadable_text
+
+        echo(f"flota: warning: {prefix}{unreadable_text(listing.unreadable)}", err=True)
 
 
 async def wait_for_backups(session: Session, volumes: Collection[str]) -> None:
@@ -135,12 +144,13 @@ async def remove(session: Session, location: BackupLocation, ids: Sequence[str])
     echo(multiline(ids))
 
 
-def print_snapshots(snapshots: Iterable[BackupSnapshot], form: str | None, quiet: bool, filters: Filters) -> None:
+def print_snapshots(listing: ListBackupsResponse, form: str | None, quiet: bool, filters: Filters) -> None:
     """One row for each backup."""
-    rows = list(filters.rows(map(_row, snapshots)))
+    rows = list(filters.rows(map(_row, listing.snapshots)))
     fields = (*_SNAPSHOT, "Test") if any(row["Test"] for row in rows) else _SNAPSHOT
     columns = [Column(field, field.upper()) for field in fields]
     print_rows(columns, rows, form, quiet, {"Swarm": "SWARM", "Set": "SET", "Test": "TEST"})
+    warn_of_unreadable(listing)
 
 
 async def print_statuses(

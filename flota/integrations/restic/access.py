@@ -12,12 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from flota.integrations.restic.outcome import MAX_REASON, Outcome, Report, outcome_of
 from flota.model.text_files import key_values
 from flota.v1.backups_pb2 import BackupRepository
 
 _URL_FORMS = "/DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST[:PORT]/BUCKET[/PREFIX] is needed"
 _MAX_URL = 1024
-MAX_REASON = 400
 _HOST = r"(?P<host>[A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.]+\])(?::(?P<port>[0-9]{1,5}))?"
 _SFTP = re.compile(rf"sftp://(?P<user>[A-Za-z0-9_][A-Za-z0-9._-]*)@{_HOST}(?P<path>/.*)")
 _S3 = re.compile(rf"s3:https?://{_HOST}(?P<path>/[A-Za-z0-9][^?#%]*)")
@@ -28,11 +28,16 @@ _INHERITED = ("PATH", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CE
 _SSH_OPTIONS = (
     "BatchMode=yes", "IdentitiesOnly=yes", "StrictHostKeyChecking=yes", "HostKeyAlias=target", "UpdateHostKeys=no",
     "GlobalKnownHostsFile=/dev/null", "ConnectTimeout=20", "ServerAliveInterval=30", "ServerAliveCountMax=4",
+    "LogLevel=ERROR",
 )  # fmt: skip
 
 
 class ResticError(Exception):
-    """A failed backup operation. The message is one line for the user."""
+    """A failed backup operation. The message is one line for the user. `report` has restic's details."""
+
+    def __init__(self, why: str, outcome: Outcome = Outcome.FAILED, report: Report | None = None) -> None:
+        super().__init__(why)
+        self.outcome, self.report = outcome, report or Report()
 
 
 @dataclass(frozen=True)
@@ -114,16 +119,23 @@ def ssh_options(repository: BackupRepository, stack: ExitStack) -> list[str]:
 
 @contextmanager
 def _ssh_log() -> Iterator[str]:
-    """Yield a log file for ssh, and use it to explain a failure. restic may exit before it relays ssh's messages."""
+    """Yield a log file for ssh, which explains a failed connection. restic may exit before it relays ssh's messages."""
     with ExitStack() as stack:
         path = memory_file(stack, b"")
         try:
             yield path
         except ResticError as error:
             lines = Path(path).read_text(errors="replace").strip().splitlines()
-            if lines and type(error) is ResticError:
-                raise ResticError(f"ssh: {lines[-1].strip()[:MAX_REASON]}") from None
+            if lines and error.outcome is Outcome.UNREACHABLE:
+                why = lines[-1].strip()[:MAX_REASON]
+                outcome = Outcome.REFUSED if outcome_of(why) is Outcome.REFUSED else error.outcome
+                raise ResticError(f"ssh: {why}", outcome) from None
             raise
+
+
+def repository_path(repository: BackupRepository) -> str:
+    """The repository's directory, relative to the target's URL."""
+    return "images" if repository.images else f"volumes/{repository.volume}" if repository.volume else "swarm"
 
 
 @contextmanager
@@ -131,7 +143,7 @@ def restic_settings(repository: BackupRepository) -> Iterator[tuple[list[str], d
     """restic's options and environment, valid within the block. Raises ResticError, OSError."""
     check_access(repository)
     address = parse_url(repository.url)
-    below = "images" if repository.images else f"volumes/{repository.volume}" if repository.volume else "swarm"
+    below = repository_path(repository)
     environment = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
     with ExitStack() as stack:
         file = partial(memory_file, stack)

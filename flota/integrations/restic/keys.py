@@ -6,7 +6,7 @@ import hashlib
 from pathlib import Path
 
 from flota.integrations.restic.access import ResticError, parse_url
-from flota.integrations.restic.repository import WRONG_PASSWORD, Repository
+from flota.integrations.restic.repository import Repository
 from flota.v1.backups_pb2 import BackupRepository, ChangeKeysRequest, ChangeKeysResponse
 
 _LISTING_TIMEOUT = 60.0
@@ -55,7 +55,7 @@ async def _id(repository: Repository) -> str | None:
     try:
         return await repository.id()
     except ResticError as error:
-        if WRONG_PASSWORD in str(error):
+        if error.report.is_wrong_password:
             return None
         raise
 

@@ -10,15 +10,16 @@ import os
 import shutil
 import signal
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
-from flota.base.files.complete_io import DISK_ERRORS
 from flota.base.processes.memory_budgets import PROGRAMS
 from flota.base.processes.programs import DEVNULL, PIPE, Child
 from flota.base.traffic.program_traffic import ProgramTraffic
-from flota.integrations.restic.access import MAX_REASON, ResticError
+from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.outcome import Outcome, Report
 from flota.model.command_lines import shell_words
 
 # SIGINT is the only signal after which restic 0.14 removes its lock.
@@ -26,23 +27,18 @@ _WRAPPER = ("setpriv", "--pdeathsig", "INT")
 # Only a command with a timeout of at least this many seconds gets a low priority. restic needs seconds of CPU time to
 # derive its key, which at a low priority could exceed a short timeout on a busy node.
 _LOW_PRIORITY_FROM = 600.0
-_MAX_ERRORS = 16 << 10
+_MAX_LINE = 64 << 10
 _PROGRESS = ("total_files", "files_done", "bytes_done")
 # An upload of this many bytes over a slow line is progress. Keepalives and renewals of the lock send far less.
 _UPLOAD_PROGRESS = 1 << 20
-_INCOMPLETE = 3
-_MAX_UNREADABLE = 5
 
 
 class Incomplete(ResticError):
-    """restic created a snapshot that lacks some files. `summary` is its last line of output.
+    """restic has skipped snapshots or files. `output` is its last line of output."""
 
-    `unreadable` has the first paths at which the disk has failed, as restic names them.
-    """
-
-    def __init__(self, why: str, summary: bytes, unreadable: Sequence[str] = ()) -> None:
-        super().__init__(why)
-        self.summary, self.unreadable = summary, unreadable
+    def __init__(self, why: str, output: bytes, report: Report | None = None) -> None:
+        super().__init__(why, Outcome.INCOMPLETE, report)
+        self.output = output
 
 
 class UnreadableSource(ResticError):
@@ -74,54 +70,46 @@ async def run(
         )  # fmt: skip
     except OSError as error:
         raise ResticError(f"{command[0]} cannot be started: {error}") from None
-    errors = bytearray()
-    unreadable: list[str] = []
-    reading = asyncio.create_task(_read_errors(child, errors, unreadable), name="restic's errors")
+    report, status, last = Report(), None, b""
+    limit = asyncio.timeout(timeout)
+    reading = asyncio.create_task(_read_errors(child, report, partial(_extend, limit, 0)), name="restic's errors")
     try:
-        async with asyncio.timeout(timeout) as limit:
-            extend = partial(_extend, limit, timeout)
-            pacing = asyncio.create_task(_pace_uploads(child, extend), name="restic's uploads")
-            try:
-                last = await _last_line(child, extend)
-                status = await child.wait()
-            finally:
-                await cancel(pacing)
-            await asyncio.wait([reading])
-    except TimeoutError:
-        raise ResticError(f"no progress for {timeout:g} s: {reason(errors) or 'the target does not answer'}") from None
+        with suppress(TimeoutError):
+            async with limit:
+                extend = partial(_extend, limit, timeout)
+                pacing = asyncio.create_task(_pace_uploads(child, extend), name="restic's uploads")
+                try:
+                    last = await _last_line(child, extend)
+                    status = await child.wait()
+                finally:
+                    await cancel(pacing)
+                await asyncio.wait([reading])
+        # Decide before restic is interrupted, which adds errors of its own.
+        outcome, cause = report.verdict(status)
     finally:
         await to_the_end(_stop(child, reading))
-    if status == _INCOMPLETE:
-        raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:MAX_REASON], last, unreadable)
+    if outcome is Outcome.DONE:
+        return last
+    if outcome is Outcome.INCOMPLETE:
+        raise Incomplete(cause, last, report)
     if status == -signal.SIGKILL:
         raise ResticError(PROGRAMS.explain_kill(command[0]))
-    if status:
-        raise ResticError(reason(errors) or f"{command[0]} ended with status {status}")
-    return last
+    if status is None and not report.is_hopeless:
+        cause = f"no progress for {timeout:g} s: {cause or 'the target does not answer'}"
+    raise ResticError(cause or f"{command[0]} ended with status {status}", outcome, report)
 
 
-async def _read_errors(child: Child, tail: bytearray, unreadable: list[str]) -> None:
-    """Keep the end of standard error, and the paths with disk errors, which many vanished files would push out."""
+async def _read_errors(child: Child, report: Report, give_up: Callable[[], None]) -> None:
     unfinished = b""
     while chunk := await child.stderr.read():
-        tail += chunk
-        del tail[:-_MAX_ERRORS]
-        *lines, unfinished = (unfinished[-_MAX_ERRORS:] + chunk).split(b"\n")
-        for path in filter(None, map(_unreadable_path, lines)):
-            if len(unreadable) < _MAX_UNREADABLE and path not in unreadable:
-                unreadable.append(path)
-
-
-def _unreadable_path(line: bytes) -> str:
-    """Return the path if the line reports a disk error. restic gives the error's number, and from 0.17 on its text."""
-    try:
-        report = json.loads(line)
-        error, path = report["error"], report["item"]
-        text = error.get("message", "").lower()
-    except (ValueError, KeyError, TypeError, AttributeError):
-        return ""
-    is_of_disk = any(error.get("Err") == number or text.endswith(os.strerror(number).lower()) for number in DISK_ERRORS)
-    return str(path) if is_of_disk else ""
+        *lines, unfinished = (unfinished[:_MAX_LINE] + chunk).split(b"\n")
+        for line in lines:
+            report.add(line.decode(errors="replace"))
+        if report.is_hopeless:
+            # The timeout has ended if the command is being stopped.
+            with suppress(RuntimeError):
+                give_up()
+    report.add(unfinished.decode(errors="replace"))
 
 
 def _extend(limit: asyncio.Timeout, seconds: float) -> None:
@@ -161,14 +149,3 @@ async def _stop(child: Child, reading: "asyncio.Task[None]") -> None:
     await child.stop(signal.SIGINT)
     await cancel(reading)
     await child.aclose()
-
-
-def reason(errors: bytes | bytearray) -> str:
-    """Return the most informative line of restic's errors: an ssh, file, fatal or lock error, or else the last line."""
-    lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
-    # After an error with a file, the fatal line of a restore only counts the errors.
-    for prefix in ("subprocess ssh: ", "ignoring error for ", "Fatal: ", "unable to create lock", ""):
-        if found := [line for line in lines if line.startswith(prefix)]:
-            line = found[-1].removeprefix("subprocess ").removeprefix("ignoring error for ")
-            return line.removeprefix("Fatal: ")[:MAX_REASON]
-    return ""

@@ -7,21 +7,25 @@ import os
 import re
 import time
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, urlencode
 
 from google.protobuf.message import DecodeError
 
 from flota.base.files.disk_reserve import beyond_reserve, while_space_remains
 from flota.integrations.restic import program
-from flota.integrations.restic.access import ResticError, memory_file, parse_url, restic_settings
-from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
+from flota.integrations.restic.access import ResticError, memory_file, parse_url, repository_path, restic_settings
+from flota.integrations.restic.outcome import Outcome
+from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot, ListBackupsResponse, UnreadableBackup
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import VolumeHistory
+
+if TYPE_CHECKING:
+    from flota.integrations.restic.target_files import TargetFiles
 
 # Timeouts in seconds. restic itself retries for minutes if a bucket's name is wrong.
 _OPEN_TIMEOUT = 60.0
@@ -36,21 +40,31 @@ _LOCK_TIMEOUT = timedelta(minutes=6)
 # Seconds between checks of the free space. restic can fill a small disk's reserve in less than a second.
 SPACE_POLL_INTERVAL = 0.05
 _PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
-_MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
-WRONG_PASSWORD = "wrong password"
+_STRAY_KEY = re.compile(r"config or key (\w+) is damaged")
+_ID = re.compile(r"[0-9a-f]{64}")
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
 # All tags are one argument of restic, which Linux limits to 128 KiB.
 _MAX_TAG = 48 << 10
 CHECK_FAILED = "the check of its repository failed"
+_APPEND_ONLY = "the target refuses deletions"
+_MAKE_ROOM = "restic needs a few megabytes to remove anything: delete another file there, or raise the quota"
 
 
 class Repository:
     """All methods raise ResticError. Without `cache` restic reads all metadata from the target each time."""
 
     def __init__(self, access: BackupRepository, cache: Path | None = None) -> None:
-        self._access = access
+        self._access, self._path = access, repository_path(access)
         self._file = _IMAGE_FILE if access.images else _SWARM_FILE
-        self._cache = ["--cache-dir", str(cache), "--cleanup-cache"] if cache is not None else ["--no-cache"]
+        self._cache = cache
+
+    @property
+    def _target(self) -> "TargetFiles":
+        # Its HTTP client and XML parser are rarely needed.
+        from flota.integrations.restic.target_files import TargetFiles
+
+        self._check_writable()
+        return TargetFiles(self._access)
 
     async def id(self) -> str:
         """Return restic's id of the repository, or "" if the target is reachable but has no such repository."""
@@ -60,11 +74,12 @@ class Repository:
             try:
                 await program.run(["test", "-d", address.path or "/"], {}, timeout=_OPEN_TIMEOUT)
             except ResticError:
-                raise ResticError(f"the directory {self._access.url} is missing or does not answer") from None
+                why = f"the directory {self._access.url} is missing or does not answer"
+                raise ResticError(why, Outcome.UNREACHABLE) from None
         try:
             return str(_parsed(await self._read("cat", "config"))["id"])
         except ResticError as error:
-            if _MISSING.search(str(error)):
+            if error.outcome is Outcome.MISSING:
                 return ""
             raise
 
@@ -74,7 +89,7 @@ class Repository:
         Writes nothing unless the target has the `expected` repositories (ExpectedRepositories in backups.proto).
         """
         began = time.monotonic()
-        found, volume, url = await self.id(), self._access.volume, self._access.url
+        found, volume, url = await self._id_without_stray_keys(), self._access.volume, self._access.url
         for_distance = round(_SFTP_INIT_FACTOR * (time.monotonic() - began)) if parse_url(url).kind == "sftp" else 0
         if volume in expected and not found:
             raise _unexpected(f"the repository with the earlier backups is missing from {url}")
@@ -85,16 +100,55 @@ class Repository:
             return found
         if expected and not await self._target_has_any(expected):
             raise _unexpected(f"the repositories of other backups are missing from {url}")
-        await self._run(["init"], max(_OPEN_TIMEOUT, for_distance))
+        return await self._create(max(_OPEN_TIMEOUT, for_distance))
+
+    async def _create(self, limit: float) -> str:
+        from flota.integrations.restic.creation import turn_to_create
+
+        target = self._target
+        async with turn_to_create(target, self._path, self.id, limit):
+            if found := await self.id():
+                return found
+            if await target.names(f"{self._path}/snapshots/"):
+                raise ResticError(
+                    f"{self._access.url}/{self._path} has backups, but has lost its file `config`: "
+                    "put that back, or move the repository away",
+                    Outcome.DAMAGED,
+                )
+            # An interrupted `init` leaves a key, which would not fit the new repository.
+            for key in await self._keys():
+                await target.remove(f"{self._path}/keys/{key}")
+            await self._run(["init"], limit)
         return await self.id()
+
+    async def _keys(self) -> list[str]:
+        return list(filter(_ID.fullmatch, await self._target.names(f"{self._path}/keys/")))
+
+    async def _id_without_stray_keys(self) -> str:
+        """Like `id`, but first remove the keys that a second `init` has left, if another key opens the repository.
+
+        restic uses the first key that has the password, even if that key does not fit.
+        """
+        try:
+            return await self.id()
+        except ResticError as error:
+            if not (stray := _STRAY_KEY.search(str(error))):
+                raise
+            for key in await self._keys():
+                with suppress(ResticError):
+                    await self._run(["--key-hint", key, "key", "remove", stray[1]], _OPEN_TIMEOUT)
+                    break
+            else:
+                raise
+        return await self._id_without_stray_keys()
 
     async def _unlock(self, lost_hosts: Collection[str] = ()) -> None:
         """Remove the locks that restic considers stale. If all locks are abandoned (`_are_abandoned`), remove all."""
         self._check_writable()
         try:
-            if not (locks := await self._locks()):
+            if not (ids := await self._ids("locks")) or await self._target.is_append_only(f"{self._path}/locks"):
                 return
-            is_abandoned = await self._are_abandoned(locks, lost_hosts)
+            is_abandoned = await self._are_abandoned(await self._locks(ids), lost_hosts)
         except ResticError:
             # The lock was removed in the meantime, so its owner was still running.
             is_abandoned = False
@@ -109,14 +163,14 @@ class Repository:
         if any(datetime.fromisoformat(lock["time"]) >= renewed_after for lock in locks):
             return False
         others = {lock.get("hostname") for lock in locks} - set(lost_hosts)
-        return not others or others <= {one.node for one in await self.snapshots()}
+        return not others or others <= {one.node for one in (await self.listing()).snapshots}
 
     async def key_id(self) -> str:
         """Return the id of the key that the password opens; empty if it opens none."""
         try:
             return next(str(key["id"]) for key in _parsed(await self._read("key", "list", "--json")) if key["current"])
         except ResticError as error:
-            if WRONG_PASSWORD in str(error):
+            if error.report.is_wrong_password:
                 return ""
             raise
 
@@ -128,16 +182,20 @@ class Repository:
 
     async def remove_key(self, id: str) -> None:
         """Remove another password's key. restic refuses to remove the key that it has opened the repository with."""
+        await self._check_deletable("locks")
         await self._unlock()
         await self._run(["key", "remove", id], _OPEN_TIMEOUT)
 
     async def is_in_use(self) -> bool:
         """Whether the repository has a lock that its owner still renews."""
         renewed_after = datetime.now(UTC) - _LOCK_TIMEOUT
-        return any(datetime.fromisoformat(lock["time"]) >= renewed_after for lock in await self._locks())
+        locks = await self._locks(await self._ids("locks"))
+        return any(datetime.fromisoformat(lock["time"]) >= renewed_after for lock in locks)
 
-    async def _locks(self) -> list[Any]:
-        ids = (await self._read("list", "locks")).decode().split()
+    async def _ids(self, kind: str) -> list[str]:
+        return (await self._read("list", kind)).decode().split()
+
+    async def _locks(self, ids: Iterable[str]) -> list[Any]:
         return [_parsed(await self._read("cat", "lock", id)) for id in ids]
 
     async def _target_has_any(self, expected: Mapping[str, str]) -> bool:
@@ -177,10 +235,10 @@ class Repository:
         try:
             # For volumes, the worker enforces the disk reserve, because it knows their disk.
             async with nullcontext() if isinstance(source, Path) else self._keeping_reserve():
-                summary, warning = await self._run(command, _STALL_TIMEOUT, **streams), ""
+                summary, warning = await self._back_up(command, streams), ""
         except program.Incomplete as error:
-            summary, warning = error.summary, f"some files could not be read: {error}"
-            unreadable = error.unreadable
+            summary, warning = error.output, f"some files could not be read: {error}"
+            unreadable = error.report.disk_errors
         snapshot.id, snapshot.scheduled = _parsed(summary)["snapshot_id"], bool(scheduled_by)
         if unreadable or (warning and not live):
             await self._run(["forget", "--quiet", "--", snapshot.id], _STALL_TIMEOUT)
@@ -188,6 +246,18 @@ class Repository:
                 raise program.UnreadableSource([_path_below(source, path) for path in unreadable])
             raise ResticError(warning)
         return warning
+
+    async def _back_up(self, command: Sequence[str], streams: Mapping[str, Any]) -> bytes:
+        try:
+            return await self._run(command, _STALL_TIMEOUT, **streams)
+        except ResticError as error:
+            if error.report.snapshots and "--force" not in command:
+                # restic reads all snapshots to find a parent, and fails at an unreadable one. --force needs no parent.
+                return await self._back_up([command[0], "--force", *command[1:]], streams)
+            if error.outcome is Outcome.FULL:
+                with suppress(ResticError):
+                    await self.remove_unused_data()
+            raise
 
     @asynccontextmanager
     async def _keeping_reserve(self) -> AsyncIterator[None]:
@@ -219,11 +289,24 @@ class Repository:
                 return (await asyncio.to_thread(beyond_reserve, Path(address.path or "/")))[0]
         return None
 
-    async def _forget_and_prune(self, *selection: str) -> None:
-        """Remove snapshots and prune. Repacking is limited: restic writes new data before it deletes the old."""
+    async def _prune(self) -> None:
+        """Remove the data that no snapshot needs. Repacking is limited: restic writes before it deletes.
+
+        `forget --prune` is unsafe: restic 0.17 and 0.18 also prune the data of snapshots that they failed to remove.
+        """
         free_bytes = await self._free_bytes()
         limit = [] if free_bytes is None else [f"--max-repack-size={free_bytes // 2}"]
-        await self._run(["forget", "--quiet", "--prune", *limit, *selection], _LONG_TIMEOUT)
+        try:
+            await self._run(["prune", "--quiet", *limit], _LONG_TIMEOUT)
+        except ResticError as error:
+            if error.outcome is not Outcome.FULL:
+                raise
+            await self.remove_unused_data()
+
+    async def _check_deletable(self, directory: str) -> None:
+        """Call this before an exclusive lock. One that a bucket cannot delete would block all later backups."""
+        if await self._target.is_append_only(f"{self._path}/{directory}"):
+            raise ResticError(_APPEND_ONLY, Outcome.REFUSED)
 
     async def tend(
         self,
@@ -242,83 +325,150 @@ class Repository:
         that have diverged from the volume or swarm.
         """
         counts = {period: count for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))}
-        among = ["--host", made.snapshot.cluster_id]
-        for origin in (made.snapshot.origin, *made.snapshot.former_origins):
-            # restic selects the snapshots that match any --tag.
-            among += ["--tag", f"plan={scheduled_by},origin={origin}"]
-        is_checking = True
-        try:
-            if check:
-                amount = "--read-data" if full_check else "--read-data-subset=10%"
-                await self._run(["check", "--quiet", amount], _LONG_TIMEOUT)
-                made.fully_checked = full_check
-            is_checking = False
-            if counts and scheduled_by:
-                await self._apply_retention(made, among, counts, protected, has_diverged)
-        except ResticError as error:
-            made.check_failed = is_checking
-            failure = CHECK_FAILED if is_checking else "the removal of old ones failed"
-            made.error = "; ".join(filter(None, [f"the backup is written, but {failure}: {error}", made.error]))
+        expires = bool(counts and scheduled_by)
+        if scheduled_by and self._access.volume and not counts:
+            made.expiry_refused = False
+        # Listing a repository that keeps every scheduled backup may take minutes, so leave that to the weekly check.
+        if scheduled_by and not (check or expires):
+            return
+        made.check_postponed = check
+        with noted(made, "the earlier ones could not be listed"):
+            # The cache may still have a snapshot that the target has lost.
+            listed, unreadable = await Repository(self._access)._listed()
+            made.listed.SetInParent()
+            made.listed.unreadable.extend(unreadable)
+            if unreadable or (check and not await self.check(made, full_check)) or not expires:
+                return
+            with noted(made, "the removal of old ones failed"):
+                expired = await self._expired(made, listed, scheduled_by, counts, protected, has_diverged)
+                await self.expire(expired, made)
+
+    async def check(self, made: BackUpResponse, is_full: bool) -> bool:
+        """Verify a tenth of the data, or all of it. Records the outcome in `made`, and returns whether it is intact."""
+        made.check_postponed = True
+        with noted(made, "its repository could not be checked"):
+            # Nobody prunes an append-only bucket, and it might not delete the lock.
+            lock = ["--no-lock"] if await self._target.is_append_only(f"{self._path}/locks") else []
+            damage = await self._damage(*lock, "check", "--read-data" if is_full else "--read-data-subset=10%")
+            made.check_postponed = False
+            if not damage:
+                made.fully_checked = is_full
+                return True
+            made.check_failed = True
+            add_error(made, damage)
+        return False
 
     async def damage(self) -> str:
-        """Verify all data and return the error, or "" if it is intact. The caller must prevent concurrent jobs."""
-        try:
+        """Verify all data and return the damage, or "" if none is found. The caller must prevent concurrent jobs."""
+        with suppress(ResticError):
             # Check the structure first: that detects a missing file immediately, whereas reading the data retries for
             # almost a minute.
-            for amount in ([], ["--read-data"]):
-                await self._run(["--no-lock", "check", "--quiet", *amount], _LONG_TIMEOUT)
-        except ResticError as error:
-            # An unreachable target does not count as damaged.
-            return f"{CHECK_FAILED}: {error}" if await self.id() else ""
+            return await self._damage("--no-lock", "check") or await self._damage("--no-lock", "check", "--read-data")
         return ""
 
-    async def _apply_retention(
+    async def _damage(self, *command: str) -> str:
+        try:
+            await self._run([*command, "--quiet"], _LONG_TIMEOUT)
+        except ResticError as error:
+            # A share that was unmounted during the check seems to have lost its files.
+            if error.outcome is not Outcome.DAMAGED or not await self.id():
+                raise
+            return f"{CHECK_FAILED}: {error}"
+        return ""
+
+    async def _expired(
         self,
         made: BackUpResponse,
-        among: Sequence[str],
+        listed: Sequence[Any],
+        scheduled_by: str,
         counts: Mapping[str, int],
         protected: Collection[str],
         has_diverged: Callable[[BackupSnapshot], bool],
-    ) -> None:
-        """Remove the selected snapshots that have expired, now that the backup `made` is written."""
-        listed = await self._run(["--no-lock", "snapshots", "--json", *among], _STALL_TIMEOUT)
-        times = {one["id"]: datetime.fromisoformat(one["time"]) for one in _parsed(listed) or ()}
-        if diverged := [backup.id for backup in map(_snapshot, _parsed(listed) or ()) if has_diverged(backup)]:
-            protected = [*protected, *diverged]
+    ) -> list[str]:
+        """Return the ids of the `listed` snapshots that have expired, now that the backup `made` is written."""
+        new = made.snapshot
+        groups = [(f"plan={scheduled_by}", f"origin={origin}") for origin in (new.origin, *new.former_origins)]
+        own = (one for one in listed if one.get("hostname") == new.cluster_id)
+        listed = [one for one in own if any(set(one.get("tags") or ()).issuperset(tags) for tags in groups)]
+        times = {one["id"]: datetime.fromisoformat(one["time"]) for one in listed}
+        if diverged := [backup.id for backup in map(_snapshot, listed) if has_diverged(backup)]:
             lacking = "writes that the volume may lack" if self._access.volume else "a state that the managers lack"
-            note = f"retention keeps backups with {lacking}: {len(diverged)}, up to {diverged[-1][:8]}"
-            made.warning = "; ".join(filter(None, [made.warning, note]))
+            _add_warning(made, f"retention keeps backups with {lacking}: {len(diverged)}, up to {diverged[-1][:8]}")
+        if len(times) <= counts.get("last", 1):
+            return []
         # If the clock was set back, older backups have later dates, and restic would remove the new backup first. The
         # retention counts are therefore raised by the number of such backups.
-        later = _count_later(made.snapshot.id, times)
-        # Skip `forget` if no swarm backup can have expired. It takes an exclusive lock, which a crashed leader would
-        # leave behind, and the swarm is backed up often.
-        if not self._access.volume and len(times) <= counts.get("last", 1):
-            return
-        policy = ["--group-by", "host", *among, *(f"--keep-{unit}={count + later}" for unit, count in counts.items())]
-        if times.keys().isdisjoint(protected):
-            await self._forget_and_prune(*policy)
-            return
+        later = _count_later(new.id, times)
+        policy = [f"--keep-{unit}={count + later}" for unit, count in counts.items()]
+        # restic selects the snapshots that match any --tag.
+        policy += ["--group-by", "host", "--host", new.cluster_id]
+        policy += (word for tags in groups for word in ("--tag", ",".join(tags)))
         # restic can exempt snapshots only by a tag, and adding a tag would change their ids.
-        groups = _parsed(await self._run(["forget", "--dry-run", "--json", *policy], _STALL_TIMEOUT))
-        if expired := {one["id"] for group in groups for one in group["remove"] or ()} - set(protected):
-            await self._forget_and_prune("--", *sorted(expired))
+        answer = _parsed(await self._run(["--no-lock", "forget", "--dry-run", "--json", *policy], _STALL_TIMEOUT))
+        return sorted({one["id"] for group in answer for one in group["remove"] or ()} - {*protected, *diverged})
+
+    async def expire(self, ids: Sequence[str], made: BackUpResponse) -> None:
+        """Remove snapshots after the backup `made`. If the target refuses, record that in `made`, as it is no error."""
+        if not ids:
+            return
+        try:
+            await self._check_deletable("snapshots")
+            await self._run(["forget", "--quiet", "--", *ids], _STALL_TIMEOUT)
+            await self._prune()
+            # Set the field, but keep a refusal in another repository of this backup.
+            made.expiry_refused |= False
+        except ResticError as error:
+            if error.outcome is not Outcome.REFUSED or not _is_about_deleting(error):
+                raise
+            made.expiry_refused = True
+
+    async def listing(self) -> ListBackupsResponse:
+        """Return the snapshots, oldest first, and those that cannot be read."""
+        if not await self.id():
+            return ListBackupsResponse()
+        listed, unreadable = await self._listed()
+        found = await asyncio.to_thread(lambda: in_order(map(_snapshot, listed)))
+        return ListBackupsResponse(snapshots=found, unreadable=unreadable)
 
     async def snapshots(self) -> list[BackupSnapshot]:
-        """Return all snapshots, oldest first."""
-        if not await self.id():
-            return []
-        listed = await self._run(["--no-lock", "snapshots", "--json"], _STALL_TIMEOUT)
-        found = await asyncio.to_thread(lambda: [_snapshot(one) for one in _parsed(listed) or ()])
-        return in_order(found)
+        """Return all snapshots, oldest first. Fails if one cannot be read."""
+        if (listing := await self.listing()).unreadable:
+            raise ResticError(unreadable_text(listing.unreadable), Outcome.INCOMPLETE)
+        return list(listing.snapshots)
 
-    async def forget(self, ids: Iterable[str]) -> None:
-        """Remove snapshots, and the data that only they need."""
-        await self._unlock()
-        await self._forget_and_prune("--", *ids)
+    async def _listed(self) -> tuple[list[Any], list[UnreadableBackup]]:
+        try:
+            output, causes = await self._run(["--no-lock", "snapshots", "--json"], _STALL_TIMEOUT), {}
+        except program.Incomplete as error:
+            if error.report.lacks_list or not error.report.snapshots:
+                raise
+            output, causes = error.output, error.report.snapshots
+        # A snapshot that was removed during the listing is not unreadable.
+        ids = await self._ids("snapshots") if causes else []
+        unreadable = [UnreadableBackup(id=id, cause=causes[id[:8]]) for id in sorted(ids) if id[:8] in causes]
+        return await asyncio.to_thread(_parsed, output) or [], unreadable
+
+    async def forget(self, ids: Sequence[str]) -> None:
+        """Remove snapshots, also unreadable ones, and the data that only they need."""
+        await self._check_deletable("snapshots")
+        with _advised("the removal failed"):
+            await self._unlock()
+            try:
+                await self._run(["forget", "--quiet", "--", *ids], _STALL_TIMEOUT)
+            except program.Incomplete as error:
+                if error.report.lacks_list or not error.report.snapshots:
+                    raise
+                # restic skips a snapshot that it cannot read.
+                for id in (one for one in ids if one[:8] in error.report.snapshots and _ID.fullmatch(one)):
+                    await self._target.remove(f"{self._path}/snapshots/{id}")
+        if left := set(ids).intersection(await self._ids("snapshots")):
+            raise ResticError(f"the target still has backup {min(left)[:8]}", Outcome.INCOMPLETE)
+        with _advised("the backups are removed, but not their data"):
+            await self._prune()
 
     async def remove_unused_data(self) -> None:
         """Remove the files that an interrupted backup has left. This repacks nothing, so it needs almost no space."""
+        await self._check_deletable("snapshots")
         await self._run(["prune", "--quiet", "--max-repack-size", "0"], _LONG_TIMEOUT)
 
     async def restores_holes(self) -> bool:
@@ -350,17 +500,72 @@ class Repository:
         if arguments[0] not in ("--no-lock", "version"):
             self._check_writable()
         with restic_settings(self._access) as (options, environment):
-            command = ["restic", *options, *self._cache, *arguments]
-            return await program.run(command, environment, timeout=limit, **streams)
+            cache = ["--cache-dir", str(self._cache), "--cleanup-cache"] if self._cache else ["--no-cache"]
+            command = ["restic", *options, *cache, *arguments]
+            try:
+                return await program.run(command, environment, timeout=limit, **streams)
+            except ResticError as error:
+                # restic also writes to this node's disk: restored files, its cache and temporary files.
+                places = filter(None, ["restic-temp-", "restic-check-cache", self._cache])
+                is_local = arguments[0] == "--no-lock" or any(str(place) in str(error) for place in places)
+                if error.outcome is Outcome.FULL and not is_local:
+                    raise ResticError(f"the target is full: {error}", Outcome.FULL) from None
+                raise
 
 
-def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
+def add_error(made: BackUpResponse, text: str) -> None:
+    """Record that a step after the backup has failed."""
+    made.error = "; ".join(filter(None, [f"the backup is written, but {text}", made.error]))
+
+
+def _add_warning(made: BackUpResponse, text: str) -> None:
+    made.warning = "; ".join(filter(None, [made.warning, text]))
+
+
+@contextmanager
+def noted(made: BackUpResponse, failure: str) -> Iterator[None]:
+    """Record a ResticError of a step after the backup. A lock only postpones the step: swarms may share a target."""
+    try:
+        yield
+    except ResticError as error:
+        if error.outcome is Outcome.LOCKED:
+            _add_warning(made, f"{failure}, and the next backup tries again: {error}")
+        else:
+            add_error(made, f"{failure}: {error}")
+
+
+@contextmanager
+def _advised(failure: str) -> Iterator[None]:
+    try:
+        yield
+    except ResticError as error:
+        remedy = f"; {_MAKE_ROOM}" if error.outcome is Outcome.FULL else ""
+        raise ResticError(f"{failure}: {error}{remedy}", error.outcome) from None
+
+
+def _is_about_deleting(error: ResticError) -> bool:
+    return str(error) == _APPEND_ONLY or error.report.failed_to_delete
+
+
+def unreadable_text(backups: Sequence[UnreadableBackup]) -> str:
+    """Name the first few unreadable backups, and the first one's cause."""
+    more = f" and {len(backups) - 5} more" if len(backups) > 5 else ""
+    ids = ", ".join(one.id[:8] for one in backups[:5])
+    return f"backup{'s' * (len(backups) > 1)} {ids}{more} cannot be read ({backups[0].cause})"
+
+
+def choose(snapshots: Sequence[BackupSnapshot], id: str, unreadable: Sequence[UnreadableBackup] = ()) -> BackupSnapshot:
     """Return the snapshot whose id begins with `id`, or the newest if `id` is empty. Raises ResticError.
 
     A snapshot's origin is its volume's creation time. An id is required if any snapshot has an origin other than the
     newest snapshot's `origin` and `former_origins`. The newest snapshot could then be the backup of an empty volume
-    that replaced a lost one.
+    that replaced a lost one. An id is also required if any snapshot is `unreadable`, since that may be the newest.
     """
+    if id and (named := [one for one in unreadable if one.id.startswith(id)]):
+        raise ResticError(unreadable_text(named), Outcome.INCOMPLETE)
+    if unreadable and not id:
+        older = "".join(f", and may be newer: choose an older one with --backup {one.id[:8]}" for one in snapshots[-1:])
+        raise ResticError(unreadable_text(unreadable) + older, Outcome.INCOMPLETE)
     if not snapshots:
         raise ResticError("there is no backup")
     if not id:
@@ -407,7 +612,7 @@ def _parsed(line: bytes) -> Any:
     try:
         return json.loads(line)
     except ValueError:
-        raise ResticError(f"restic's answer is not JSON: {line[:100]!r}") from None
+        raise ResticError("restic's answer is incomplete, or no JSON") from None
 
 
 def _volume_tags(snapshot: BackupSnapshot) -> list[str]:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from flota.integrations.restic.repository import unreadable_text
 from flota.manager.homes.placement.homes import awaited_copies
 from flota.manager.homes.placement.lost_volumes import of_copies
 from flota.manager.problems.model import (
@@ -34,6 +35,7 @@ from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import lasting_volumes, may_be_local, written_alone
+from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount
 
@@ -82,6 +84,24 @@ BACKUP_DAMAGED = Code(
     remedy="Repair the repository with restic, or move it away. The command that the problem prints makes a backup "
     "and checks all data.",
     short_id=True,
+)
+BACKUP_UNREADABLE = Code(
+    "backup-unreadable",
+    "backup",
+    WARNING,
+    meaning="A target has a backup that restic cannot read. It may be the newest, so a restore or a recovery asks "
+    "which backup to use. New backups are made, but the repository is not checked, and no backup expires.",
+    remedy="If the cause has passed, make a backup, which reads the list again. Otherwise remove the unreadable backup "
+    "with the command that the problem prints.",
+)
+BACKUP_NOT_EXPIRED = Code(
+    "backup-not-expired",
+    "backup",
+    ADVICE,
+    meaning="A target accepts backups, but refuses to delete those that have expired, as an append-only bucket does. "
+    "The backups are good, and the target keeps growing.",
+    remedy="If that is intended, [remove old backups with another key](backups.md#append-only-and-full-targets), and "
+    "acknowledge this advice. Otherwise allow the target's key to delete.",
 )
 BACKUP_TEST_FAILED = Code(
     "backup-restore-failed",
@@ -227,9 +247,7 @@ async def backups(view: View) -> AsyncFindings:
     async for status in each(view.store.backup_statuses):
         if not (status.error or status.overdue or status.warning):
             continue
-        owner = Subject.of(view.store.services.by_name(status.service) or Service())
-        kind = "volume" if status.volume else "swarm"
-        subject = Subject(kind, status.volume or kind, status.id, owner.stack, owner.muted)
+        subject = _backup_subject(view, status)
         command = "flota volume backup create" if status.volume else "flota backup create"
         options = shell_words("--to", status.target, *filter(None, [status.volume]))
         fix = offer(f"{command} {options}")
@@ -245,6 +263,34 @@ async def backups(view: View) -> AsyncFindings:
             yield BACKUP_SHRUNK.problem(subject, warning, "check the data; if the size is right: " + fix)
         else:
             yield BACKUP_WARNING.problem(subject, warning, "flota volume backup ls")
+
+
+@whole_swarm("backup_status")
+async def unreadable_backups(view: View) -> AsyncFindings:
+    async for status in each(view.store.backup_statuses):
+        if status.unreadable:
+            node = view.store.nodes.get(status.only_node_id)
+            place = ["--node", node_name(node)] if node is not None else []
+            command = "flota volume backup rm" if status.volume else "flota backup rm"
+            names = filter(None, [status.volume, *(one.id[:8] for one in status.unreadable)])
+            fix = offer(f"{command} {shell_words('--from', status.target, *place, *names)}")
+            text = f"the backups of {backup_status.subject(status)}: {unreadable_text(status.unreadable)}"
+            yield BACKUP_UNREADABLE.problem(_backup_subject(view, status), text, "if it stays unreadable: " + fix)
+
+
+@whole_swarm("backup_status")
+def unexpired_backups(view: View) -> Findings:
+    """Report each target once, however many volumes it has."""
+    for target in sorted({one.target for one in view.store.backup_statuses if one.expiry_refused and one.schedule}):
+        text = f"old backups at {target} cannot expire, because the target refuses deletions"
+        fix = "flota backup target ls; allow its key to delete, or remove old backups with another key"
+        yield BACKUP_NOT_EXPIRED.problem(SWARM, text, fix, part=target)
+
+
+def _backup_subject(view: View, status: BackupStatus) -> Subject:
+    owner = Subject.of(view.store.services.by_name(status.service) or Service())
+    kind = "volume" if status.volume else "swarm"
+    return Subject(kind, status.volume or kind, status.id, owner.stack, owner.muted)
 
 
 @whole_swarm("backup_status", "backup_target")

@@ -125,8 +125,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
     async def ListBackups(self, request: BackupLocation, context: Any) -> ListBackupsResponse:
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, Unavailable (the node)."""
         target = await self._target(request)
-        snapshots = await self._finder.list(self._node(request, target), target, request.volume)
-        answer = ListBackupsResponse(snapshots=snapshots)
+        answer = await self._finder.list(self._node(request, target), target, request.volume)
         hide_in_volumes(answer.snapshots)
         return answer
 
@@ -136,13 +135,24 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
             raise InvalidArgument("no backup is named: give its id")
         location = request.location
         target = await self._target(location)
-        node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
+        node, repositories = self._node(location, target), [repository_of(self._store, target, location.volume)]
         async with self._jobs.turn(target.name, location.volume):
-            snapshots = await self._finder.list(node, target, location.volume)
+            listing = await self._finder.list(node, target, location.volume)
+            stored = [[*listing.snapshots, *(BackupSnapshot(id=one.id) for one in listing.unreadable)]]
+            if not (location.volume or all(any(one.id.startswith(id) for one in stored[0]) for id in request.ids)):
+                # The problem of the swarm's backups also names the unreadable snapshots of its images.
+                repositories.append(images := copy.deepcopy(repositories[0]))
+                images.images = True
+                listing = await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", images, type(listing))
+                stored.append([BackupSnapshot(id=one.id) for one in listing.unreadable])
             with not_found(location.volume, target):
-                ids = [choose(snapshots, id).id for id in request.ids]
-            forget = ForgetSnapshotsRequest(repository=repository, ids=ids)
-            return await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ForgetSnapshots", forget, Empty)
+                ids = [choose([one for found in stored for one in found], id).id for id in request.ids]
+            for repository, found in zip(repositories, stored, strict=True):
+                if own := [one.id for one in found if one.id in ids]:
+                    forget = ForgetSnapshotsRequest(repository=repository, ids=own)
+                    await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ForgetSnapshots", forget, Empty)
+            await self._finder.note_unreadable(node, target, location.volume, removed=ids)
+        return Empty()
 
     async def RestoreVolume(self, request: RestoreVolumeRequest, context: Any) -> RestoreVolumeResponse:
         """Raises AlreadyExists, and the same errors as ListBackups."""
@@ -240,7 +250,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         if location.node_id or not services or suitable.id == default.id:
             return default
         with suppress(FlotaError):
-            if await self._finder.list(suitable, target, location.volume):
+            if (await self._finder.list(suitable, target, location.volume)).snapshots:
                 return suitable
         return default
 

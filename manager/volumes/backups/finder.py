@@ -1,22 +1,31 @@
 """Finds backups at a backup target by asking a node, and builds the requests that restore them."""
 
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+import copy
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import choose
+from flota.integrations.restic.outcome import Outcome
+from flota.integrations.restic.repository import choose, unreadable_text
 from flota.manager.homes.placement import homes
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import lineages
 from flota.manager.operations.backup_targets import repository_of
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, StoreError, Transaction
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
-from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.manager.volumes.backups.statuses import MAX_UNREADABLE
+from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound
 from flota.specs.volumes.backup_states import rival
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.restore_results import state_of
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
-from flota.v1.backups_pb2 import BackupSnapshot, BackupTarget, ListBackupsResponse, RestoreSnapshotRequest
+from flota.v1.backups_pb2 import (
+    BackupSnapshot,
+    BackupTarget,
+    ListBackupsResponse,
+    RestoreSnapshotRequest,
+    UnreadableBackup,
+)
 from flota.v1.objects_pb2 import Node, Service
 
 
@@ -26,8 +35,8 @@ class Finder:
     def __init__(self, jobs: BackupJobs) -> None:
         self._jobs = jobs
 
-    async def list(self, node: Node, target: BackupTarget, volume: str) -> Sequence[BackupSnapshot]:
-        """Return the volume's backups, oldest first, with the results of their restore tests."""
+    async def list(self, node: Node, target: BackupTarget, volume: str) -> ListBackupsResponse:
+        """Return the volume's backups with the results of their restore tests. Unreadable ones become a problem."""
         repository = repository_of(self._jobs.store, target, volume)
         answer = await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", repository, ListBackupsResponse)
         results = [
@@ -35,7 +44,34 @@ class Finder:
         ]
         for snapshot in answer.snapshots:
             snapshot.test_state = state_of(snapshot.id, results)
-        return answer.snapshots
+        if answer.unreadable:
+            with suppress(StoreError, FlotaError):
+                await self.note_unreadable(node, target, volume, added=answer.unreadable)
+        return answer
+
+    async def note_unreadable(
+        self,
+        node: Node,
+        target: BackupTarget,
+        volume: str,
+        added: Sequence[UnreadableBackup] = (),
+        removed: Collection[str] = (),
+    ) -> None:
+        """Update the statuses of the repository that the node has opened."""
+
+        def write(tx: Transaction) -> None:
+            for status in [one for one in tx.backup_statuses if (one.target, one.volume) == (target.name, volume)]:
+                # Each node may have its own directory.
+                if added and target.url.startswith("/") and status.node_id != node.id:
+                    continue
+                known = {one.id: one for one in (*status.unreadable, *added) if one.id not in removed}
+                changed = copy.deepcopy(status)
+                changed.ClearField("unreadable")
+                changed.unreadable.extend([*known.values()][:MAX_UNREADABLE])
+                if changed != status:
+                    tx.update(changed)
+
+        await self._jobs.store.update(write)
 
     @asynccontextmanager
     async def holding(
@@ -49,11 +85,12 @@ class Finder:
         locked = {volume}
         while True:
             async with self._jobs.turns(target.name, locked):
-                listed = await self.list(node, target, volume)
+                listing = await self.list(node, target, volume)
+                listed: Sequence[BackupSnapshot] = listing.snapshots
                 if not (id or origin):
                     listed = _of_lost_volume(volume, listed, self._jobs.store) or listed
                 with not_found(volume, target):
-                    first = choose([one for one in listed if origin in ("", one.origin)], id)
+                    first = choose([one for one in listed if origin in ("", one.origin)], id, listing.unreadable)
                 if not (id or origin):
                     _check_is_latest(volume, first, listed, self._jobs.store)
                 others = first.other_volumes if whole_set else ()
@@ -64,9 +101,12 @@ class Finder:
             locked.update(others)
 
     async def _member(self, node: Node, target: BackupTarget, volume: str, first: BackupSnapshot) -> BackupSnapshot:
-        for snapshot in await self.list(node, target, volume):
+        listing = await self.list(node, target, volume)
+        for snapshot in listing.snapshots:
             if snapshot.set_id == first.set_id:
                 return snapshot
+        if listing.unreadable:
+            raise FailedPrecondition(f"{volume} at {target.name}: {unreadable_text(listing.unreadable)}")
         raise NotFound(f"{volume} at {target.name}: no backup was taken together with {first.id[:8]}")
 
 
@@ -96,11 +136,12 @@ def _of_lost_volume(volume: str, listed: Sequence[BackupSnapshot], tables: ReadT
 
 @contextmanager
 def not_found(volume: str, target: BackupTarget) -> Iterator[None]:
-    """Turn the error of `choose` into NotFound."""
+    """Turn the error of `choose` into NotFound, or into FailedPrecondition if a backup is unreadable."""
     try:
         yield
     except ResticError as error:
-        raise NotFound(f"{volume or 'the swarm'} at {target.name}: {error}") from None
+        kind = FailedPrecondition if error.outcome is Outcome.INCOMPLETE else NotFound
+        raise kind(f"{volume or 'the swarm'} at {target.name}: {error}") from None
 
 
 def services_of(volume: str, tables: ReadTables) -> list[Service]:

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.repository import Repository, add_error, noted
 from flota.integrations.restic.streams import save_stream
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.nodecalls.calls import NodeCalls
@@ -21,7 +21,6 @@ from flota.specs.node_names import node_name
 from flota.specs.services.image_names import local_references
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, SaveVolumeRequest
 from flota.v1.local_pb2 import SaveImageMessage, SaveImageRequest
-from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import NodeState
 
 # Seconds that a new leader waits for the nodes to report their images.
@@ -50,14 +49,14 @@ class ImageBackups:
             try:
                 await self._save(references, request, made)
             except (ResticError, FlotaError) as error:
-                _add_error(made, f"it lacks the images: {error}")
+                add_error(made, f"it lacks the images: {error}")
 
     async def _save(self, references: list[str], request: SaveVolumeRequest, made: BackUpResponse) -> None:
         holders, repository = await self._reported(made), _images(request)
-        earlier = [
-            one for one in await Repository(request.repository).snapshots() if one.cluster_id == request.cluster_id
-        ]
-        image_ids = {one.id[:_ID_LENGTH]: one.origin for one in await repository.snapshots()}
+        # An image whose snapshot, or whose backup of the swarm, cannot be read is uploaded again.
+        backups = (await Repository(request.repository).listing()).snapshots
+        earlier = [one for one in backups if one.cluster_id == request.cluster_id]
+        image_ids = {one.id[:_ID_LENGTH]: one.origin for one in (await repository.listing()).snapshots}
         complete = [image for backup in earlier for image in backup.images if image.snapshot_id in image_ids]
         saved = {image_ids[image.snapshot_id]: image.snapshot_id for image in complete}
         for reference in references:
@@ -74,7 +73,7 @@ class ImageBackups:
                         saved[image_id] = await self._upload(repository, holders, image_id, made.snapshot)
                     made.snapshot.images.add(reference=reference, snapshot_id=saved[image_id])
                 except FlotaError as error:
-                    _add_error(made, f"it lacks the image {reference}: {error}")
+                    add_error(made, f"it lacks the image {reference}: {error}")
 
     async def _reported(self, made: BackUpResponse) -> ImageHolders:
         """Wait until the nodes have reported their images to this leader, and warn of those that do not."""
@@ -117,17 +116,23 @@ class ImageBackups:
         Call this after retention has been applied to the swarm's backups.
         """
         repository = _images(request)
-        try:
-            if not (stored := await repository.snapshots()):
+        with noted(made, "the removal of old images failed"):
+            stored = await repository.listing()
+            if stored.unreadable:
+                made.listed.unreadable.extend(stored.unreadable)
+            if made.listed.unreadable or not stored.snapshots:
                 return
-            await repository.tend(BackupPlan(), made, "", request.check, request.full_check)
+            if request.check and not made.check_postponed:
+                was_intact, made.fully_checked = made.fully_checked, False
+                await repository.check(made, request.full_check)
+                made.fully_checked &= was_intact
             backups = await Repository(request.repository).snapshots()
+            # A repository that has vanished has an empty list.
+            if made.error or not any(one.id.startswith(made.snapshot.id) for one in backups):
+                return
             used = {image.snapshot_id for backup in backups for image in backup.images}
-            own = (one.id for one in stored if one.cluster_id == request.cluster_id)
-            if (unused := [id for id in own if id[:_ID_LENGTH] not in used]) and not made.error:
-                await repository.forget(unused)
-        except ResticError as error:
-            _add_error(made, f"the removal of old images failed: {error}")
+            own = (one.id for one in stored.snapshots if one.cluster_id == request.cluster_id)
+            await repository.expire([id for id in own if id[:_ID_LENGTH] not in used], made)
 
 
 def _local_images(holders: ImageHolders, reference: str) -> list[str]:
@@ -144,7 +149,3 @@ def _images(request: SaveVolumeRequest) -> Repository:
     access = copy.deepcopy(request.repository)
     access.images = True
     return Repository(access)
-
-
-def _add_error(made: BackUpResponse, text: str) -> None:
-    made.error = "; ".join(filter(None, [made.error, f"the backup is written, but {text}"]))

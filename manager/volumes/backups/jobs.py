@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.repository import Repository, unreadable_text
 from flota.manager.clock import Clock, timestamp
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import lineages
@@ -153,11 +153,14 @@ class BackupJobs:
             return False
         target = find_target(self.store, series.plan.to)
         try:
-            swarms = {one.cluster_id for one in await Repository(repository_of(self.store, target, "")).snapshots()}
+            listing = await Repository(repository_of(self.store, target, "")).listing()
         except (ResticError, OSError) as error:
             raise FailedPrecondition(str(error)) from None
+        swarms = {one.cluster_id for one in listing.snapshots}
         if not swarms or cluster.id in swarms:
             return False
+        if listing.unreadable:
+            raise FailedPrecondition(f"{unreadable_text(listing.unreadable)}, and all others are of other swarms")
         changed = copy.deepcopy(target)
         changed.ClearField("swarm")
         changed.swarm_by_default = False

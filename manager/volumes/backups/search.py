@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from flota.base.background import cancel
+from flota.integrations.restic.repository import unreadable_text
 from flota.manager.clock import Clock
 from flota.manager.eligibility.eligibility import why_excluded
 from flota.manager.homes.placement import homes
@@ -114,8 +115,10 @@ class BackupSearches(KeyedController[str]):
             for node, call in zip(nodes, calls, strict=True):
                 if isinstance(found := await call, FlotaError):
                     failure = found if node is nodes[0] else failure
-                elif found or not _is_directory(target):
-                    return node, found[-1] if found else None
+                elif found.unreadable:
+                    raise FailedPrecondition(unreadable_text(found.unreadable))
+                elif found.snapshots or not _is_directory(target):
+                    return node, found.snapshots[-1] if found.snapshots else None
                 else:
                     answered.append(node)
         finally:
@@ -138,14 +141,14 @@ class BackupSearches(KeyedController[str]):
             return
         if isinstance(found := await self._list(node, target, status.volume), FlotaError):
             raise found
-        if not found:
+        if not (found.snapshots or found.unreadable):
             raise FailedPrecondition(f"on {node_name(node)}: the earlier backups are missing from {target.url}")
 
-    async def _list(self, node: Node, target: BackupTarget, name: str) -> Sequence[BackupSnapshot] | FlotaError:
+    async def _list(self, node: Node, target: BackupTarget, name: str) -> ListBackupsResponse | FlotaError:
         try:
             repository = repository_of(self._store, target, name)
             method = f"{NODE_SERVICE}ListSnapshots"
-            return (await self._nodes.ask(node.id, method, repository, ListBackupsResponse)).snapshots
+            return await self._nodes.ask(node.id, method, repository, ListBackupsResponse)
         except FlotaError as error:
             return error
 

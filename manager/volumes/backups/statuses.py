@@ -21,6 +21,7 @@ _CHECK_INTERVAL = 7 * 86400.0
 # A full check downloads the whole repository, so schedules repeat it only this often.
 _FULL_CHECK_INTERVAL = 86400.0
 _MAX_EXPECTED_REPOSITORIES = 3
+MAX_UNREADABLE = 20
 # A state change triggers a swarm backup no sooner than _CHANGE_INTERVAL seconds after the last backup. If that backup
 # fails, the retry delay grows up to _MAX_CHANGE_RETRY seconds.
 _CHANGE_INTERVAL, _MAX_CHANGE_RETRY = 30.0, 300.0
@@ -217,6 +218,11 @@ def note_backup(
     elif made.fully_checked:
         status.damage = ""
         status.ClearField("damaged_at")
+    if made.HasField("listed"):
+        status.ClearField("unreadable")
+        status.unreadable.extend(made.listed.unreadable[:MAX_UNREADABLE])
+    if made.HasField("expiry_refused"):
+        status.expiry_refused = made.expiry_refused
     made.error = made.error or status.damage
     status.last.CopyFrom(made.snapshot)
     status.node_id, status.warning = node_id, made.warning
@@ -228,7 +234,7 @@ def note_backup(
         note_failure(status, made.error, now, after_change)
         return
     status.error, status.failures, status.failed_after_change = "", 0, False
-    if checked:
+    if checked and not made.check_postponed:
         status.checked_at.CopyFrom(timestamp(now))
 
 

@@ -119,6 +119,8 @@ class BackupStatus(_message.Message):
     FAILED_AFTER_CHANGE_FIELD_NUMBER: _builtins.int
     BY_DEFAULT_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    UNREADABLE_FIELD_NUMBER: _builtins.int
+    EXPIRY_REFUSED_FIELD_NUMBER: _builtins.int
     RESTORE_TEST_FIELD_NUMBER: _builtins.int
     TEST_RESULTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -152,6 +154,8 @@ class BackupStatus(_message.Message):
     """`error` is only about backups after a change or a restore. No scheduled or manual backup has failed."""
     by_default: _builtins.bool
     """The status exists only because of BackupTarget.swarm_by_default."""
+    expiry_refused: _builtins.bool
+    """The target refused to delete expired backups, and has deleted none since."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -179,6 +183,10 @@ class BackupStatus(_message.Message):
     @_builtins.property
     def history(self) -> _types_pb2.VolumeHistory:
         """For the swarm: one state for each backup, stored before the backup is made."""
+
+    @_builtins.property
+    def unreadable(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnreadableBackup]:
+        """The snapshots that could not be read when the repository was last listed."""
 
     @_builtins.property
     def restore_test(self) -> _objects_pb2.RestoreTest: ...
@@ -217,12 +225,14 @@ class BackupStatus(_message.Message):
         failed_after_change: _builtins.bool = ...,
         by_default: _builtins.bool = ...,
         history: _types_pb2.VolumeHistory | None = ...,
+        unreadable: _abc.Iterable[Global___UnreadableBackup] | None = ...,
+        expiry_refused: _builtins.bool = ...,
         restore_test: _objects_pb2.RestoreTest | None = ...,
         test_results: _abc.Iterable[Global___RestoreTestResult] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "checked_at", b"checked_at", "damaged_at", b"damaged_at", "due_at", b"due_at", "failed_at", b"failed_at", "history", b"history", "last", b"last", "meta", b"meta", "overdue_at", b"overdue_at", "restore_test", b"restore_test"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "by_default", b"by_default", "checked_at", b"checked_at", "damage", b"damage", "damaged_at", b"damaged_at", "due_at", b"due_at", "error", b"error", "failed_after_change", b"failed_after_change", "failed_at", b"failed_at", "failures", b"failures", "history", b"history", "id", b"id", "last", b"last", "meta", b"meta", "node_id", b"node_id", "only_node_id", b"only_node_id", "overdue", b"overdue", "overdue_at", b"overdue_at", "repository_id", b"repository_id", "repository_url", b"repository_url", "restore_test", b"restore_test", "running", b"running", "schedule", b"schedule", "service", b"service", "state_digest", b"state_digest", "target", b"target", "test_results", b"test_results", "unsaved_restore", b"unsaved_restore", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_shrinking", b"before_shrinking", "by_default", b"by_default", "checked_at", b"checked_at", "damage", b"damage", "damaged_at", b"damaged_at", "due_at", b"due_at", "error", b"error", "expiry_refused", b"expiry_refused", "failed_after_change", b"failed_after_change", "failed_at", b"failed_at", "failures", b"failures", "history", b"history", "id", b"id", "last", b"last", "meta", b"meta", "node_id", b"node_id", "only_node_id", b"only_node_id", "overdue", b"overdue", "overdue_at", b"overdue_at", "repository_id", b"repository_id", "repository_url", b"repository_url", "restore_test", b"restore_test", "running", b"running", "schedule", b"schedule", "service", b"service", "state_digest", b"state_digest", "target", b"target", "test_results", b"test_results", "unreadable", b"unreadable", "unsaved_restore", b"unsaved_restore", "volume", b"volume", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -434,6 +444,30 @@ class BackupSnapshot(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupSnapshot: _TypeAlias = BackupSnapshot  # noqa: Y015
+
+@_typing.final
+class UnreadableBackup(_message.Message):
+    """UnreadableBackup is a snapshot that the target lists, but restic cannot read. Its time and its swarm are unknown."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    cause: _builtins.str
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        cause: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnreadableBackup: _TypeAlias = UnreadableBackup  # noqa: Y015
 
 @_typing.final
 class BackupUsers(_message.Message):
@@ -670,6 +704,9 @@ class BackUpResponse(_message.Message):
     FULLY_CHECKED_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
     CHECK_FAILED_FIELD_NUMBER: _builtins.int
+    CHECK_POSTPONED_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
+    EXPIRY_REFUSED_FIELD_NUMBER: _builtins.int
     warning: _builtins.str
     """A warning about a backup that did complete."""
     error: _builtins.str
@@ -681,11 +718,19 @@ class BackUpResponse(_message.Message):
     """The repository has passed a check of all its data."""
     check_failed: _builtins.bool
     """The repository has failed its check; `error` has the details."""
+    check_postponed: _builtins.bool
+    """The check was due, but did not run. The next backup repeats it."""
+    expiry_refused: _builtins.bool
+    """Set if backups were due to expire: whether the target refused to delete them."""
     @_builtins.property
     def snapshot(self) -> Global___BackupSnapshot: ...
     @_builtins.property
     def others(self) -> _containers.MessageMap[_builtins.str, Global___BackUpResponse]:
         """The backups of the set's other volumes, by name."""
+
+    @_builtins.property
+    def listed(self) -> Global___ListBackupsResponse:
+        """Set if the repository was listed. It has only `unreadable`; if there are any, nothing was checked or removed."""
 
     def __init__(
         self,
@@ -698,12 +743,17 @@ class BackUpResponse(_message.Message):
         fully_checked: _builtins.bool = ...,
         others: _abc.Mapping[_builtins.str, Global___BackUpResponse] | None = ...,
         check_failed: _builtins.bool = ...,
+        check_postponed: _builtins.bool = ...,
+        listed: Global___ListBackupsResponse | None = ...,
+        expiry_refused: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expiry_refused", b"_expiry_refused", "expiry_refused", b"expiry_refused", "listed", b"listed", "snapshot", b"snapshot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_failed", b"check_failed", "error", b"error", "fully_checked", b"fully_checked", "others", b"others", "repository_id", b"repository_id", "snapshot", b"snapshot", "target", b"target", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expiry_refused", b"_expiry_refused", "check_failed", b"check_failed", "check_postponed", b"check_postponed", "error", b"error", "expiry_refused", b"expiry_refused", "fully_checked", b"fully_checked", "listed", b"listed", "others", b"others", "repository_id", b"repository_id", "snapshot", b"snapshot", "target", b"target", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__expiry_refused: _TypeAlias = _typing.Literal["expiry_refused"]  # noqa: Y015
+    _WhichOneofArgType__expiry_refused: _TypeAlias = _typing.Literal["_expiry_refused", b"_expiry_refused"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expiry_refused) -> _WhichOneofReturnType__expiry_refused | None: ...
 
 Global___BackUpResponse: _TypeAlias = BackUpResponse  # noqa: Y015
 
@@ -712,18 +762,24 @@ class ListBackupsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    UNREADABLE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def snapshots(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupSnapshot]:
         """The oldest first."""
+
+    @_builtins.property
+    def unreadable(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnreadableBackup]:
+        """Each of these may be newer than all `snapshots`."""
 
     def __init__(
         self,
         *,
         snapshots: _abc.Iterable[Global___BackupSnapshot] | None = ...,
+        unreadable: _abc.Iterable[Global___UnreadableBackup] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["snapshots", b"snapshots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["snapshots", b"snapshots", "unreadable", b"unreadable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.outcome import Outcome
 
 _BUCKETS = {"hourly": "%Y%m%d%H", "daily": "%Y%m%d", "weekly": "%G%V", "monthly": "%Y%m", "yearly": "%Y"}
 
@@ -60,7 +61,10 @@ class Restic:
         name = next(word for word in command if hasattr(self, f"_{word}"))
         volume = _option(command, "--repo").rpartition("/")[2]
         if volume not in self.kept and name not in ("init", "version"):
-            raise ResticError("unable to open config file: no such file or directory")
+            raise ResticError("unable to open config file: no such file or directory", Outcome.MISSING)
+        if name == "list":
+            os.write(stdout, " ".join(self._list(volume, command)).encode())
+            return b""
         output = json.dumps(getattr(self, f"_{name}")(volume, command, cwd or stdin)).encode()
         if stdout >= 0:
             os.write(stdout, output)
@@ -81,8 +85,11 @@ class Restic:
     def _check(self, *_):
         """Nothing is damaged."""
 
-    def _list(self, *_):
-        raise ResticError("there are no locks")
+    def _prune(self, *_):
+        """Snapshots share no data."""
+
+    def _list(self, volume, command):
+        return [one.id for one in self.kept[volume] if "snapshots" in command]
 
     def _backup(self, volume, command, source):
         if "--stdin" in command:

@@ -67,6 +67,14 @@ class SceneInProcess(ProblemLab):
         self.flota("backup", "target", "create", *flags, name, str(self.folder))
         self._daemon.begin_soon(BackupPlanner(self._daemon.backup_jobs).run())
 
+    def set_expiry_refused(self, is_refused):
+        def write(tx):
+            for status in map(copy.deepcopy, list(tx.backup_statuses)):
+                status.expiry_refused = is_refused
+                tx.update(status)
+
+        self._daemon.run(self._daemon.cluster.store.update(write))
+
     def add_diverged_manager(self, name):
         cluster = self._daemon.cluster
         self._daemon.run(cluster.add_node(name, NODE_ROLE_MANAGER))

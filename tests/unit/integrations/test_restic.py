@@ -89,9 +89,10 @@ async def test_the_message_of_ssh_is_reported_even_if_restic_drops_it() -> None:
             credentials=b"-----BEGIN OPENSSH PRIVATE KEY-----",
             server_keys="ssh-ed25519 AAAAC3Nz",
         )
+        rest = "2>/dev/null; echo 'Fatal: unable to start the sftp session, error: EOF' >&2; exit 1"
         with pytest.raises(ResticError, match="Connection refused"), restic_settings(access) as (options, environment):
             await program.run(
-                ["sh", "-c", f"{options[-1].removeprefix('sftp.command=')} 2>/dev/null"], environment, timeout=60
+                ["sh", "-c", f"{options[-1].removeprefix('sftp.command=')} {rest}"], environment, timeout=60
             )
 
 
@@ -143,13 +144,9 @@ async def test_only_commands_with_a_long_timeout_have_a_low_priority() -> None:
     ids=["LAN", "far SFTP target", "slow disk"],
 )
 async def test_a_far_sftp_target_gets_more_time_for_a_new_repository(monkeypatch, url, check_seconds, expected):
-    made, timeouts = Repository(BackupRepository(url=url)), []
-
-    async def run(arguments, seconds):
-        timeouts.append((arguments, seconds))
-
+    made, create = Repository(BackupRepository(url=url)), AsyncMock(return_value="new")
     monkeypatch.setattr(repository, "time", SimpleNamespace(monotonic=iter([0, check_seconds]).__next__))
-    monkeypatch.setattr(made, "id", AsyncMock(side_effect=["", "new"]))
-    monkeypatch.setattr(made, "_run", run)
+    monkeypatch.setattr(made, "id", AsyncMock(return_value=""))
+    monkeypatch.setattr(made, "_create", create)
     assert await made.prepare({}) == "new"
-    assert timeouts == [(["init"], expected)]
+    create.assert_called_once_with(expected)

@@ -5,16 +5,18 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from unittest.mock import ANY, AsyncMock, call
+from unittest.mock import ANY, AsyncMock
 
 import pytest
 
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.keys import change_keys
+from flota.integrations.restic.outcome import Report
 from flota.integrations.restic.repository import Repository
 from flota.manager.clock import SystemClock
-from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, ChangeKeysRequest
+from flota.manager.volumes.backups import statuses
+from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupStatus, ChangeKeysRequest
 from flota.v1.specs_pb2 import BackupPlan
 from tests.simulation.volumes.restic import Restic
 
@@ -30,19 +32,21 @@ class FaultyRestic(Restic):
         self.lock = None
         self.has_unreadable_files = False
         self.bad_files = []
-        self.failing = None
+        self.failing, self.failure = None, "Fatal: repository contains errors"
 
     async def run(self, command, environment, **streams):
         if self.failing in command:
-            raise ResticError("input/output error")
+            raise failure(self.failure)
         if command[0] == "restic" and password_of(command) not in self.passwords:
-            raise ResticError("wrong password or no key found")
+            raise failure("Fatal: wrong password or no key found")
         if "locks" in command:
             os.write(streams["stdout"], b"id" if self.lock else b"")
             return b""
         output = await super().run(command, environment, **streams)
         if "backup" in command and self.has_unreadable_files:
-            raise program.Incomplete("no such file or directory", output, self.bad_files)
+            report = Report()
+            report.disk_errors = self.bad_files
+            raise program.Incomplete("no such file or directory", output, report)
         return output
 
     def _cat(self, volume, command, _):
@@ -58,6 +62,12 @@ class FaultyRestic(Restic):
         elif "remove" in command:
             self.passwords.remove(command[-1])
         return [{"id": password, "current": password == password_of(command)} for password in sorted(self.passwords)]
+
+
+def failure(line):
+    (report := Report()).add(line)
+    outcome, cause = report.verdict(1)
+    return ResticError(cause, outcome, report)
 
 
 def password_of(command):
@@ -163,7 +173,7 @@ async def test_a_disk_error_is_found_among_many_vanished_files(error, unreadable
     script = 'echo "$1" >&2; yes "$2" | head -n 2000 >&2; exit 3'
     with pytest.raises(program.Incomplete) as raised:
         await program.run(["sh", "-c", script, "sh", line(error), line('{"Err":2}')], dict(os.environ), timeout=30)
-    assert raised.value.unreadable == unreadable
+    assert raised.value.report.disk_errors == unreadable
 
 
 async def test_a_failed_check_is_reported_and_no_backup_expires(restic, repository, back_up):
@@ -176,6 +186,27 @@ async def test_a_failed_check_is_reported_and_no_backup_expires(restic, reposito
     assert "the check of its repository failed" in made.error
     assert await repository.damage()
     assert len(await repository.snapshots()) == 2
+
+
+@pytest.mark.parametrize(
+    ("line", "is_error"),
+    [
+        ("unable to create lock in backend: repository is already locked by PID 7 on staging", False),
+        ("Fatal: unable to open config file: dial tcp 192.0.2.1:443: connect: connection refused", True),
+        ("error: error loading index 0c4a6553: Access Denied.", True),
+    ],
+)
+async def test_a_check_that_cannot_run_is_no_damage_and_is_repeated(restic, repository, back_up, line, is_error):
+    await back_up()
+    made = await back_up()
+    restic.failing, restic.failure = "check", line
+    await repository.tend(KEEP_ONE, made, "db", check=True, full_check=True)
+    assert (made.check_failed, made.fully_checked, made.check_postponed) == (False, False, True)
+    assert (bool(made.error), bool(made.warning)) == (is_error, not is_error)
+    assert not await repository.damage()
+    assert len(await repository.snapshots()) == 2
+    statuses.note_backup(status := BackupStatus(), made, "n1", "/nas", checked=True, now=1e9)
+    assert statuses.needs_check(status, now=1e9)
 
 
 async def test_retention_spares_protected_and_manual_backups_and_those_of_other_owners(repository, back_up):
@@ -270,6 +301,7 @@ async def test_retention_removes_expired_backups(restic, tmp_path, volume):
 
 
 async def test_a_failed_removal_is_not_reported_as_a_failed_check(restic, repository, back_up):
+    await back_up()
     made = await back_up()
     restic.failing = "forget"
     await repository.tend(KEEP_ONE, made, "db", check=True, full_check=True)
@@ -293,15 +325,16 @@ async def test_only_the_named_backups_are_removed(repository, back_up):
 
 async def test_nothing_is_pruned_if_all_expired_backups_are_protected(restic, repository, back_up):
     protected, newest = await back_up(), await back_up()
-    restic.failing = "--prune"
+    restic.failing = "prune"
     await repository.tend(KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
     assert not newest.error
 
 
 @pytest.mark.parametrize(("free_bytes", "limits"), [(100, ["--max-repack-size=50"]), (None, [])])
 async def test_a_removal_unlocks_first_and_repacks_into_half_of_the_free_space(repository, free_bytes, limits):
-    calls = AsyncMock()
+    calls = AsyncMock(**{"run.return_value": b""})
     repository._unlock, repository._run = calls.unlock, calls.run
     repository._free_bytes = AsyncMock(return_value=free_bytes)
     await repository.forget(["1"])
-    assert calls.mock_calls == [call.unlock(), call.run(["forget", "--quiet", "--prune", *limits, "--", "1"], ANY)]
+    assert calls.mock_calls[0][0] == "unlock"
+    calls.run.assert_called_with(["prune", "--quiet", *limits], ANY)

@@ -209,7 +209,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         """List a repository's snapshots; empty if the target has no such repository."""
         with self._explained():
             repository = await self._open(request)
-            return ListBackupsResponse(snapshots=await repository.snapshots())
+            return await repository.listing()
 
     async def ForgetSnapshots(self, request: ForgetSnapshotsRequest, context: Any) -> Empty:
         """Delete snapshots, together with the data that only they use."""

@@ -94,6 +94,24 @@ def repository_that_lost_its_data(scene):
         shutil.move(repository, scene.folder / f"damaged-{repository.name}")
 
 
+@row("backup-unreadable", "advice", "torn", r"volume torn to torn: backup \w+ cannot be read", first="stays unreadable")
+def truncated_snapshot(scene):
+    [snapshot] = backed_up_volume(scene, "torn").glob("volumes/torn/snapshots/*")
+    snapshot.write_bytes(snapshot.read_bytes()[:-1])
+    scene.flota("volume", "backup", "create", "torn")
+    scene.run_fix((yield), input="y\n")
+
+
+@row("backup-not-expired", IN_PROCESS, "", "old backups at vault cannot expire", shows="vault")
+def append_only_target(scene):
+    scene.add_backup_target("vault")
+    scene.flota("backup", "target", "update", "--swarm-backup", "schedule=@yearly,keep-last=1", "vault")
+    wait_until(lambda: "vault" in scene.flota("volume", "backup", "ls"), "the backup is planned")
+    scene.set_expiry_refused(True)
+    yield
+    scene.set_expiry_refused(False)
+
+
 @row("backup-shrunk", "advice", "emptied", "volume emptied to emptied: the backup has 0")
 def volume_that_lost_its_files(scene):
     backed_up_volume(scene, "emptied")

@@ -290,10 +290,12 @@ _STALLS = f"{_RULES}::test_an_update_or_deploy_stalls_only_beyond_its_configured
 TESTED_ELSEWHERE = {
     "backup-damaged": f"{_BACKUPS}::test_slow_backups_of_a_shrinking_volume_raise_no_alarm",
     "backup-failed": f"{_BACKUPS}::test_a_backup_that_a_change_of_leader_interrupts_has_not_failed",
+    "backup-not-expired": f"{_BACKUPS}::test_slow_backups_of_a_shrinking_volume_raise_no_alarm",
     "backup-overdue": f"{_BACKUPS}::test_slow_backups_of_a_shrinking_volume_raise_no_alarm",
     "backup-restore-failed": "unit/manager/volumes/backups/test_backups.py::"
     "test_a_new_leader_repeats_an_interrupted_restore_test_on_a_node_with_free_space",
     "backup-shrunk": f"{_BACKUPS}::test_slow_backups_of_a_shrinking_volume_raise_no_alarm",
+    "backup-unreadable": f"{_BACKUPS}::test_slow_backups_of_a_shrinking_volume_raise_no_alarm",
     "bind-source-missing": "simulation/orchestration/test_storage_plans.py::"
     "test_a_drain_raises_no_alarm_if_another_node_has_the_bind_source",
     "build-stalled": f"{_NODES}::test_a_long_build_that_prints_now_and_then_is_not_stalled",

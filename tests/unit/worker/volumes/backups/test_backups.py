@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.program import reason
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from flota.specs.volumes.free_space import Size
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, RestoreSnapshotRequest, SaveVolumeRequest
@@ -92,11 +91,6 @@ async def test_a_snapshot_with_several_directories_does_not_become_a_volume(tmp_
         (tmp_path / name).mkdir()
     with pytest.raises(ResticError, match="exactly one directory"):
         await restored.finish(tmp_path, dig_holes=False)
-
-
-def test_a_failed_restore_names_the_file_and_the_cause():
-    errors = b"ignoring error for /_data/big: ciphertext verification failed\nFatal: There were 1 errors\n"
-    assert reason(errors) == "/_data/big: ciphertext verification failed"
 
 
 @pytest.mark.parametrize("entries", [[], ["lost+found", ".flota-restore.part"], [".flota-restore", "table"]])
