@@ -87,6 +87,7 @@ def create_cluster(
     )
     cluster.spec.node_tunnels = cluster.spec.node_tunnels or NodeTunnels.NODE_TUNNELS_ALWAYS
     cluster.spec.volume_on_loss = cluster.spec.volume_on_loss or OnLoss.ON_LOSS_WAIT
+    cluster.firewall_exemptions.SetInParent()
     cluster.spec.ca.signing_certificate = cluster.spec.ca.signing_key = b""
     cluster.root_ca.certificate = root_pem
     cluster.root_ca.private_key = root_key

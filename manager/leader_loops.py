@@ -16,6 +16,7 @@ from flota.manager.clock import Clock
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.features import Features
+from flota.manager.controllers.firewall_exemptions import ExemptionExpiry
 from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.prefetching import Prefetcher, prefetch_images
 from flota.manager.controllers.reboots.loop import Reboots, call_node
@@ -153,6 +154,7 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
         after_restore(_alone(lambda: StackController(operations))),
         external(_alone(lambda: FollowedImages(operations))),
         _alone(lambda: Features(store, lambda: raft.members, parts.level_of, parts.node_id)),
+        _alone(lambda: ExemptionExpiry(store)),
         _alone(lambda: UnjoinedNodeReaper(store, raft, clock, lambda: raft.members)),
         external(_alone(lambda: BackupLoop(parts.backups))),
         external(_alone(lambda: RestoreTestLoop(parts.backups, parts.restore_tests))),

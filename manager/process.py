@@ -54,7 +54,7 @@ from flota.manager.operations import Operations
 from flota.manager.problems.loop import Problems
 from flota.manager.problems.metrics import ProblemMetrics
 from flota.manager.problems.model import Facts
-from flota.manager.problems.rules.host_conflicts import port_problems_of
+from flota.manager.problems.rules.firewalls import port_problems_of
 from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics

@@ -15,7 +15,7 @@ import asyncio
 import os
 import socket
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from random import Random, SystemRandom
@@ -39,6 +39,7 @@ from flota.overlay.dns.task_servers import TaskServers
 from flota.overlay.dns.upstream import HostConfiguration
 from flota.overlay.errors import OverlayError
 from flota.overlay.firewall import source_guard
+from flota.overlay.ingress.exempt_ports import closed_and_bypassed
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.ingress.proxies import Proxies
 from flota.overlay.kernel import dialing, namespaces, sock_diag
@@ -65,7 +66,7 @@ from flota.overlay.tasks.segments import Segments
 from flota.overlay.wan.tunnels import Wan
 from flota.overlay.wireguard.encryption import Encryption
 from flota.v1.dispatcher_pb2 import AssignmentChange
-from flota.v1.objects_pb2 import BypassedPorts, NodeListener, Task
+from flota.v1.objects_pb2 import BypassedPorts, FirewallExemptions, NodeListener, Task
 from flota.v1.objects_pb2 import Network as NetworkObject
 from flota.v1.types_pb2 import NetworkAttachment
 
@@ -109,6 +110,9 @@ class Network:
         self._tasks: dict[str, Task] = {}
         self._udp_ports = defaultdict[str, MessageCache[Task, set[int]]](lambda: MessageCache(_server_udp_ports))
         self._preparing: asyncio.Task[None] | None = None
+        # The ports that the machine's firewalls deny: those that stay closed once published, and those that open.
+        self.denied_ports: tuple[list[BypassedPorts], list[BypassedPorts]] = [], []
+        self.on_denied_ports_change: Callable[[], None] = lambda: None
 
     async def start(self) -> None:
         """Start all parts. The kernel state of an earlier worker stays unchanged until `adopt`."""
@@ -134,7 +138,8 @@ class Network:
         segments = self._segments = Segments(run, underlay, tunnels, self._linger if self._node_id else 0.0)
         segments.networks = self._model.networks
         threads = self._threads = NamespaceThreads(underlay.home)
-        balancer, publisher = Balancer(run, threads, Random()), Publisher(run, threads, SystemRandom())
+        balancer = Balancer(run, threads, Random())
+        publisher = Publisher(run, threads, SystemRandom(), segments.admission)
         wanted = self._wanted = DesiredState(
             self._model, self._tasks, self.encryption.keys_with_session, underlay, self._node_id
         )
@@ -151,6 +156,7 @@ class Network:
             self._reconcile_all,
             self._follow_mtu,
         )
+        self._repair.on_firewalls_read = self._note_denied_ports
         reconciler.on_refusal = self._repair.check_now
         self.wan = Wan(self._model, underlay, kernel, self._reconcile_all, self._repair.check_now)
         self.ingress = Ingress(run, wanted, reconciler, kernel, segments, threads)
@@ -235,6 +241,13 @@ class Network:
             changes.append(AssignmentChange(action=AssignmentChange.ACTION_REMOVE, network=gone))
         self._model.local = self._segments.local = set(wanted)
         self.apply(changes, complete=False)
+
+    def set_firewall_exemptions(self, exemptions: FirewallExemptions | None) -> None:
+        """Replace `firewall_exemptions`."""
+        if exemptions != self.firewall_exemptions:
+            self._attached.publisher.exemptions.replace(exemptions)
+            self._reconcile_all()
+            self._repair.check_now()
 
     async def settled(self) -> None:
         """Wait until the kernel has accepted or refused all applied changes. For tests and benchmarks."""
@@ -383,9 +396,16 @@ class Network:
         return self._underlay.source
 
     @property
-    def bypassed_ports(self) -> list[BypassedPorts]:
-        """The ports that the machine's firewalls close, but not once they are published."""
-        return self._segments.firewall_exceptions.bypassed
+    def firewall_exemptions(self) -> FirewallExemptions | None:
+        """The swarm's ports that bypass the node's firewall; None if all do."""
+        return self._attached.publisher.exemptions.of_swarm
+
+    def _note_denied_ports(self) -> None:
+        denials, is_enforced = self._segments.firewall_exceptions.denials, not self._segments.admission.has_failed
+        found = closed_and_bypassed(denials, self._attached.publisher.exempt_ports(), is_enforced=is_enforced)
+        if found != self.denied_ports:
+            self.denied_ports = found
+            self.on_denied_ports_change()
 
     def node_listeners(self) -> list[NodeListener]:
         """The machine's listeners that a published port could hide. flota's ports between nodes are not among them."""
@@ -440,6 +460,7 @@ class Network:
         """Leave the cluster, and remove all networks that have no task. Raises OverlayError."""
         # Otherwise the reconciler would create the ingress network again.
         self.apply((), complete=True)
+        self.set_firewall_exemptions(None)
         self.ingress.reset()
         if self._preparing is not None:
             self._preparing.cancel()

@@ -15,6 +15,7 @@ _MIN_GROUP = 3
 DATA_FOLDER_NOT_COPIED = "data-folder-not-copied"
 EXTERNAL_VOLUME_MISSING = "external-volume-missing"
 POLLED_IMAGE_TAKEN_BACK = "polled-image-taken-back"
+PORT_CLOSED = "port-closed"
 PORT_HELD_BY_DOCKER = "port-held-by-docker"
 
 

@@ -9,6 +9,7 @@ from flota.v1.problems_pb2 import PastProblem, Problem
 HISTORY_SECONDS = 7 * 86400
 NO_LEADER_CODE = "no-leader"
 FIREWALL_BYPASSED_CODE = "firewall-bypassed"
+FIREWALL_CLOSED_CODE = "firewall-closed"
 SUBNET_CONFLICT_CODE = "subnet-conflict"
 # The problem code prefix for protections that an upgraded swarm has not enabled yet.
 PROTECTION = "protection-"

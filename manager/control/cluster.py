@@ -23,6 +23,7 @@ from flota.model import features
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unsupported
+from flota.specs.networks.firewall_exemptions import end_exemption
 from flota.specs.node_names import node_name
 from flota.v1.control_pb2 import (
     GetClusterRequest,
@@ -58,6 +59,7 @@ class ClusterCalls(ControlBase):
             check_cluster_spec(request.spec)
         elif not (
             request.HasField("subnets")
+            or request.enforce_firewall
             or request.rotate_worker_token
             or request.rotate_manager_token
             or request.rotate_unlock_key
@@ -90,6 +92,8 @@ class ClusterCalls(ControlBase):
                 _rotate_root(changed, request.spec.ca, stored.spec.ca, now)
             if request.HasField("subnets"):
                 change_subnets(tx, changed, request.subnets)
+            for ports in request.enforce_firewall if stored.firewall_exemptions.ports else ():
+                end_exemption(changed.firewall_exemptions, ports)
             tokens, root = changed.root_ca.join_tokens, changed.root_ca.certificate
             if request.rotate_worker_token:
                 tokens.worker = str(JoinToken.make(root))

@@ -77,6 +77,7 @@ def described(reported: NodeDescription) -> NodeDescription:
     if result.HasField("reach"):
         _limit_reach(result.reach)
     del result.subnets[MAX_SUBNETS:], result.listeners[MAX_LISTENERS:], result.bypassed_ports[MAX_BYPASSED_RANGES:]
+    del result.closed_ports[MAX_BYPASSED_RANGES:]
     result.address_ranges[:] = map(str, parsed(result.address_ranges[:MAX_RANGES]))
     result.bridge_subnets[:] = map(str, parsed(result.bridge_subnets[:MAX_SUBNETS]))
     if len(result.network_devices) > MAX_DEVICES:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 
 from flota.manager.access.permissions import is_admin
-from flota.manager.findings import data, interruptions, placement, secrets, settings, sharing, task_files
+from flota.manager.findings import data, firewalls, interruptions, placement, secrets, settings, sharing, task_files
 from flota.manager.findings.change import Change
 from flota.manager.findings.failures import checking
 from flota.manager.homes.preflight import bind_sources, forecast
@@ -33,6 +33,8 @@ async def of_changes(
     remaining = [change.after for change in changes if change.after is not None]
     with checking("the objects that routes and policies name", findings.append):
         findings += await settings.of_references(tx, remaining)
+    with checking("the nodes' firewalls", findings.append):
+        findings += await firewalls.of_services(tx, remaining)
     with checking("which services lose access", findings.append):
         findings += sharing.lost_access(tx, changed)
     with checking("whether services form a quorum", findings.append):

@@ -12,10 +12,8 @@ from flota.manager.quorums import apparent_quorums
 from flota.manager.store import Transaction
 from flota.model.networks.network_options import HOST, STABLE_ADDRESS_OPTION
 from flota.model.networks.network_policy import adds_net_admin
-from flota.model.networks.port_ranges import port_ranges
 from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.findings import PORT_HELD_BY_DOCKER, Finding, Severity
-from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
 from flota.specs.networks.policy import policy_warnings
 from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_held_by_one_docker, port_conflicts
 from flota.specs.rules.task import is_spread_label, unmeetable
@@ -48,7 +46,6 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
             yield Finding(f"once the service is started, {text}", key="ports", code=code)
         else:
             yield Finding(text, remedy="publish another port", key="ports", code=code)
-    yield from _of_firewalls(tx, spec)
     yield from _of_forwarding(tx, spec)
     if not spec.routes:
         return
@@ -96,17 +93,6 @@ def _of_sleeping_dependencies(tx: Transaction, spec: ServiceSpec) -> Iterator[Fi
         if other is not None and other.spec.HasField("sleep_after"):
             text = f"its dependency {dependency.service} may be asleep: only a request on one of its routes wakes it"
             yield Finding(text, Severity.NOTE, service=spec.annotations.name)
-
-
-def _of_firewalls(tx: Transaction, spec: ServiceSpec) -> Iterator[Finding]:
-    if not spec.endpoint.ports or any(network.target == HOST for network in spec.task.networks):
-        return
-    nodes = list(filter(has_firewall, tx.nodes))
-    for ports in port_ranges(spec.endpoint):
-        publishing = nodes if ingress_ports([ports.first]) else [one for one in nodes if placement_selects(spec, one)]
-        for bypass in bypasses(ports, publishing):
-            remedy = f"restrict it with --publish {bypass.restricted()}, or with x-allow: [SUBNET] in a Compose file"
-            yield Finding(f"published {bypass.text}", remedy=remedy, key="ports")
 
 
 def _of_forwarding(tx: Transaction, spec: ServiceSpec) -> Iterator[Finding]:

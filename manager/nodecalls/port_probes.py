@@ -10,6 +10,7 @@ from flota.model.routes.reverse_proxy import PORTS, THE_DOOR
 from flota.model.task_states import REPLICAS, is_ready
 from flota.specs.constraints import node_fits
 from flota.specs.dashboard import as_service
+from flota.specs.networks.firewalls import closed, tcp_port
 from flota.v1.checks_pb2 import CheckedPort
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.types_pb2 import NodeTunnels, PortConfig
@@ -63,6 +64,9 @@ def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:
     found = [(port, THE_DOOR, "") for port in _proxy_ports(tables, node) if port not in taken]
     found += [(port, name, untried) for _, port, name, untried in ranked]
     ports = [CheckedPort(node_id=node.id, port=port, service=name, untried=why) for port, name, why in found]
+    for one in ports:
+        if not one.untried and any(closed(tcp_port(one.port), [node])):
+            one.untried = "its firewall denies it"
     for one in [one for one in ports if not one.untried][MAX_PORTS:]:
         one.untried = f"beyond the first {MAX_PORTS}"
     return ports

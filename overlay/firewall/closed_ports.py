@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 from flota.overlay.firewall.dropping_chains import MAY_ACCEPT, NO_EFFECT, Json, matches, without_verdict_map
 
 ALL_PORTS = (1 << 65536) - 2
-# The known parts of a packet, by the keys of nftables' meta and ct expressions.
+# The known parts of a packet, by the keys of nftables' meta and ct expressions. With the key `client`, the client may
+# be one that a rule names.
 Packet = Mapping[str, str]
 _VERDICTS = {"ACCEPT": "accept", "NFQUEUE": "accept", "DROP": "drop", "REJECT": "drop", "RETURN": "return"}
 _OPTION = re.compile(r'(! )?(--?[a-z][\w-]*)((?: (?:"(?:\\.|[^"\\])*"|[^\s!"-]\S*))*)')
@@ -71,7 +72,8 @@ def ranges(ports: int) -> Iterator[tuple[int, int]]:
         yield run.start(), run.end() - 1
 
 
-def _span(first: int, last: int) -> int:
+def span(first: int, last: int) -> int:
+    """Return the set of the ports from `first` to `last`."""
     return (2 << last) - (1 << first) if first <= last else 0
 
 
@@ -94,7 +96,7 @@ def _iptables_rule(line: str, packet: Packet) -> Rule | None:
             return Rule(ports, is_certain, "jump" if option == "-j" else "goto", value)
         if option in ("--dport", "--dports", "--ports"):
             ends = (part.partition(":") for part in value.split(","))
-            named = reduce(or_, (_span(int(first), int(last or first)) for first, _, last in ends))
+            named = reduce(or_, (span(int(first), int(last or first)) for first, _, last in ends))
             ports &= ~named if negation else named
         elif (is_match := _option_matches(option, value, packet)) is None:
             is_certain = False
@@ -109,7 +111,7 @@ def _option_matches(option: str, value: str, packet: Packet) -> bool | None:
         case "-m" | "--comment":
             return True
         case "-s" | "--src-range":
-            return False
+            return None if "client" in packet and not value.startswith("127.") else False
         case "-p":
             return value == packet["l4proto"]
         case "-i" | "-o":
@@ -161,6 +163,8 @@ def _matching_ports(match: Json, packet: Packet, elements: Callable[[str], list[
     if payload.get("protocol", "th") not in ("ether", "ip", "th", packet["l4proto"]):
         return 0
     if payload.get("field") == "saddr" and match["right"] != {"prefix": {"addr": "0.0.0.0", "len": 0}}:
+        if "client" in packet:
+            return None
         return ALL_PORTS if match["op"] == "!=" else 0
     if payload.get("field") == "dport" and match["op"] in ("==", "!="):
         named = _named_ports(match["right"], elements)
@@ -175,7 +179,7 @@ def _named_ports(value: Any, elements: Callable[[str], list[Any]]) -> int:
         case int():
             return 1 << value
         case {"range": [int(first), int(last)]}:
-            return _span(first, last)
+            return span(first, last)
         case {"set": inner} | {"elem": {"val": inner}}:
             return _named_ports(inner, elements)
         case str() if value.startswith("@"):

@@ -32,11 +32,10 @@ from flota.base.processes import blocking_programs
 from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.desired.tunnel_keys import PORTS
 from flota.overlay.errors import KernelRefused
-from flota.overlay.firewall.bypassed_ports import bypassed_ports, ipv4_addresses
+from flota.overlay.firewall.denied_ports import Denial, denied_ports, ipv4_addresses
 from flota.overlay.firewall.dropping_chains import dropping_chains, is_unmanaged_forward_chain
 from flota.overlay.firewall.rules import TRANSFER_PORTS, WAN_PREFIX
 from flota.overlay.kernel import libnftables
-from flota.v1.objects_pb2 import BypassedPorts
 
 _log = structlog.get_logger("overlay")
 # Seconds for which a failed firewall command stays reported. Longer than the interval between rule checks
@@ -145,8 +144,8 @@ class FirewallExceptions:
         # Whether any network needs the exceptions.
         self.is_wanted = False
         # Replaced, never mutated, so that it can be read without the lock.
-        self.bypassed: list[BypassedPorts] = []
-        # The listings and the interface from which `bypassed` was computed.
+        self.denials: list[Denial] = []
+        # The listings and the interface from which `denials` was computed.
         self._listings: dict[Tables, str] = {}
         self._interface = ""
         self._lock = threading.Lock()
@@ -164,7 +163,7 @@ class FirewallExceptions:
         if (existing := _firewalld()) is not None and UPLINK_PREFIX not in existing:
             self._change_firewalld("add")
         _report_dropping_chains()
-        self._find_bypassed(listings)
+        self._find_denials(listings)
 
     def repair_legacy(self) -> None:
         """Like `repair`, but only for the legacy tables, whose changes cause no kernel notification."""
@@ -175,16 +174,16 @@ class FirewallExceptions:
             for place, listing in _listings(legacy=True):
                 self._add(place, listing)
                 listings[place] = listing
-            is_renumbered = self.bypassed and list(self.bypassed[0].addresses) != ipv4_addresses(self._interface)
+            is_renumbered = self.denials and list(self.denials[0].common.addresses) != ipv4_addresses(self._interface)
             if is_renumbered or listings != self._listings or _default_interface() != self._interface:
-                self._find_bypassed(listings)
+                self._find_denials(listings)
 
-    def _find_bypassed(self, listings: dict[Tables, str]) -> None:
+    def _find_denials(self, listings: dict[Tables, str]) -> None:
         self._listings = listings
         self._interface = _default_interface()
-        ipv4 = [listing for place, listing in listings.items() if place.list.startswith("iptables")]
+        ipv4 = {place.list: listing for place, listing in listings.items() if place.list.startswith("iptables")}
         try:
-            self.bypassed = bypassed_ports(ipv4, self._interface)
+            self.denials = denied_ports(ipv4, self._interface)
         except (KernelRefused, ValueError) as error:
             # A chain may have been deleted meanwhile, which causes another check.
             _log.debug("cannot read the port rules of other firewalls", reason=str(error))

@@ -20,6 +20,7 @@ from flota.overlay.desired.underlay import Underlay
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall import nat_hooks
 from flota.overlay.firewall import rules as firewall
+from flota.overlay.firewall.admission import Admission
 from flota.overlay.firewall.docker_precedence import DockerPrecedence
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions, has_tunnels
 from flota.overlay.firewall.router import Router
@@ -39,6 +40,7 @@ class NodeNamespace:
         self._underlay = underlay
         self._router = Router(run_directory)
         self.firewall_exceptions = FirewallExceptions(lambda: underlay.port)
+        self.admission = Admission()
         # The VXLAN identifiers of this node's networks, and the VTEPs that may send frames for them.
         self._known: tuple[Set[int], Set[str]] = (frozenset(), frozenset())
         self._lookalikes: Set[str] | None = None
@@ -59,7 +61,7 @@ class NodeNamespace:
         if self._underlay.has_ipv6:
             with RouteSocket() as node:
                 node.send([loopback_rule()])
-        self.is_ready = self.firewall_exceptions.is_wanted = True
+        self.is_ready = self.firewall_exceptions.is_wanted = self.admission.is_wanted = True
 
     def forward_ipv6(self) -> None:
         """Enable IPv6 forwarding, for a network that has IPv6. Raises KernelRefused."""
@@ -79,6 +81,7 @@ class NodeNamespace:
                 node.send([loopback_rule_removal()])
         self.firewall_exceptions.end()
         self._router.end()
+        self.admission.end()
 
     def close(self) -> None:
         """Release what cannot outlive this process. The rules stay."""

@@ -22,6 +22,9 @@ class Holder(NamedTuple):
     addresses: tuple[tuple[str, str], ...]
     port: int
     allow: tuple[str, ...]
+    # For a standalone container: its name, and Task.obeys_firewall.
+    container: str = ""
+    obeys_firewall: bool = False
 
     def leads_to(self, mesh: Mapping[str, Ports], ways: Uplinks) -> dict[str, Target]:
         """Return the port's targets on the networks that carry the task's default routes (see attachments.plan)."""

@@ -9,6 +9,7 @@ import errno
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import ip_address
 from itertools import chain
 from pathlib import Path
@@ -23,12 +24,15 @@ from flota.overlay.desired.port_map import NodePort, Port, PortMap, with_number
 from flota.overlay.desired.proxy_protocol import leads_to, with_consecutive_listeners
 from flota.overlay.desired.published_ports import NodePorts, Ports, Target, port_of
 from flota.overlay.errors import KernelRefused, PortTaken
+from flota.overlay.firewall.admission import Admission
 from flota.overlay.ingress import allow_lists, vital_ports
+from flota.overlay.ingress.exempt_ports import Exempt, ExemptPorts, without_exempt
 from flota.overlay.ingress.host_ports import Holder, HostPorts
 from flota.overlay.ingress.node_listeners import NodeListeners
 from flota.overlay.ingress.stale_flows import PortFlows
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.netlink import RouteSocket
+from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks.segments import Uplink, Uplinks
 from flota.v1.objects_pb2 import Task
@@ -37,6 +41,7 @@ from flota.v1.types_pb2 import PortConfig
 # The range for host-mode ports that specify no number. The routing mesh uses lower ports.
 _FIRST, _LAST = 49153, 65535
 _SOCKETS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
+_ADMISSION = "its firewall to published ports"
 
 
 @dataclass
@@ -58,11 +63,16 @@ class Publisher:
         run_directory: Path,
         threads: NamespaceThreads,
         random: Random,
+        admission: Admission,
         listening: Callable[[Port], bool] | None = None,
     ) -> None:
         self._run_directory = run_directory
         self._threads = threads
         self._random = random
+        self._admission = admission
+        self.exemptions = ExemptPorts(run_directory)
+        # The ports about which the firewall decides; None before the first update.
+        self._covered: NodePorts | None = None
         self._listening = listening or in_use
         self.flows = PortFlows(run_directory, threads)
         self._lock = asyncio.Lock()
@@ -91,6 +101,10 @@ class Publisher:
     def is_idle(self) -> bool:
         """Whether nothing is published, and no flow remains."""
         return not self._held and not self._node and self._allowed == PortMap() and self.flows.is_idle()
+
+    def exempt_ports(self) -> Exempt:
+        """The ports that bypass the node's firewall once they are published."""
+        return self.exemptions.with_containers(self._held)
 
     def backends(self, network_id: str, port: Port) -> tuple[str, ...]:
         """The addresses of the tasks to which the loaded rules send a port's connections."""
@@ -158,7 +172,10 @@ class Publisher:
             self._hold(task, config, length)
 
     def _hold(self, task: Task, config: PortConfig, length: int) -> None:
-        self._held.hold(_key(config), length, Holder(task.id, _addresses(task), leads_to(config), tuple(config.allow)))
+        container = "" if task.service_id else task.service_annotations.name or task.id
+        allow = tuple(config.allow)
+        holder = Holder(task.id, _addresses(task), leads_to(config), allow, container, task.obeys_firewall)
+        self._held.hold(_key(config), length, holder)
         self._held_addresses.add(config.host_address)
 
     def follow(self, task: Task) -> None:
@@ -186,10 +203,13 @@ class Publisher:
         """Read the rules that a previous worker loaded into the node's namespace and the networks' namespaces."""
         async with self._lock:
             if not ways.networks:
+                await self._cover(NodePorts())
                 return
             listing = await self._threads.inside(None, lambda: libnftables.load("list table inet flota"))
             self._node, self._node_made = publish.node_loaded(listing), ways.made
             self._needs_reload = True
+            if not self._node:
+                await self._cover(NodePorts())
             self._allowed = None if await self._has_allow_lists() else PortMap()
             self._inner = NodePorts.of_runs(run for run in self._node.runs() if len(run[0]) == 3)
             for network_id, (_, made) in ways.networks.items():
@@ -270,9 +290,14 @@ class Publisher:
                 self._load_network(network_id, ways.networks[network_id], ports) for network_id, ports in wanted.items()
             )
             results = await asyncio.gather(*loads, return_exceptions=True)
+            covered = without_exempt(node, self.exempt_ports())
             if ways.networks:
+                # The firewall decides about a port from before it opens until it has closed.
+                closing_covered = (self._covered or NodePorts()) - node
+                await self._cover(closing_covered | covered, is_forced=node != self._node)
                 await self._load_node(node)
                 self._released -= closing
+            await self._cover(covered)
             errors = [result for result in results if result is not None]
             if not errors:
                 await self._load_allow_lists(allowed)
@@ -357,6 +382,18 @@ class Publisher:
             await self._load(None, rules)
             self.flows.note_node_change(self._node, node)
         self._node, self._needs_reload = node, False
+
+    async def _cover(self, ports: NodePorts, *, is_forced: bool = False) -> None:
+        """With `is_forced`, also notice a firewall that has just been loaded. `repair_admission` retries a failure."""
+        if is_forced or ports != self._covered:
+            self._covered = ports
+            with applying(_ADMISSION):
+                await self._threads.inside(None, partial(self._admission.cover, ports))
+
+    async def repair_admission(self, *, rules: bool) -> None:
+        """Follow the node's interfaces; with `rules`, also its firewalls."""
+        with applying(_ADMISSION):
+            await self._threads.inside(None, partial(self._admission.repair, rules=rules))
 
     async def _load(self, namespace: Path | None, rules: str) -> None:
         await self._threads.inside(namespace, lambda: libnftables.load(rules))

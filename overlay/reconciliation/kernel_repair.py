@@ -66,6 +66,8 @@ class KernelRepair:
         self._refused = 0.0
         # The networks whose last repair failed.
         self._failing: set[str] = set()
+        # Called after each check of the node's firewalls.
+        self.on_firewalls_read: Callable[[], None] = lambda: None
 
     def check_now(self) -> None:
         """Trigger a check now, because the kernel has refused a change."""
@@ -106,9 +108,11 @@ class KernelRepair:
         self._rules = not self._segments.is_ready
         if self._rules:
             return
+        await self._publisher.repair_admission(rules=rules)
         exceptions = self._segments.firewall_exceptions
         with applying("its exceptions in other firewalls") as firewalls:
             await self._threads.inside(None, exceptions.repair if rules else exceptions.repair_legacy)
+        self.on_firewalls_read()
         # After a partial repair, ports may have to be published again.
         lost = True
         with applying("its own interfaces and firewall rules") as node:

@@ -252,6 +252,7 @@ def memory(task: Task, ports: Iterable[PortConfig]) -> Task:
     kept.service_annotations.name = task.service_annotations.name
     kept.spec.container.dns.CopyFrom(task.spec.container.dns)
     kept.in_quorum = task.in_quorum
+    kept.obeys_firewall = task.obeys_firewall
     note_net_admin(kept, task)
     kept.endpoint.ports.extend(ports)
     kept.endpoint.spec.ports.extend(proxied(task.endpoint))

@@ -24,6 +24,7 @@ from flota.overlay.desired.forwarding import Forwarding
 from flota.overlay.desired.underlay import Underlay, versions
 from flota.overlay.dns.sockets import Sockets
 from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall.admission import Admission
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
 from flota.overlay.firewall.node_namespace import NodeNamespace
 from flota.overlay.kernel import namespaces
@@ -250,6 +251,11 @@ class Segments:
     def firewall_exceptions(self) -> FirewallExceptions:
         """The exceptions in the node's other firewalls. May be used from another thread."""
         return self._node.firewall_exceptions
+
+    @property
+    def admission(self) -> Admission:
+        """The rules by which the node's firewall decides about published ports. May be used from another thread."""
+        return self._node.admission
 
     @property
     def is_ready(self) -> bool:

@@ -4,6 +4,7 @@ The tests share one lab and must run in order. Services have the default setting
 """
 
 import itertools
+import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -44,6 +45,8 @@ services:
     ports: ["{port}:80"]
     deploy: {{replicas: 2}}
 """
+# It denies the port of `steady`, whose visitors must not notice the upgrade, and a port that is published later.
+FIREWALL = "table inet own { chain input { type filter hook input priority 0; tcp dport { 8080, 8090 } drop; }; }"
 _versions = (f"v{number}" for number in itertools.count(1))
 
 
@@ -111,6 +114,8 @@ def mixed(tmp_path_factory):
             # A busy machine takes long to start a daemon.
             lab._form([], swarm=True, heartbeat=10, say=print)
             one = Mixed(swarm, folder, previous)
+            for node in (one.m1, one.w1):
+                node.exec(["nft", FIREWALL])
             one.run(previous, "swarm", "update", "--internal-domain", "lan")
             with ThreadPoolExecutor() as threads:
                 started = [
@@ -221,6 +226,22 @@ def test_an_upgraded_worker_adopts_its_tasks_and_its_reverse_proxy(mixed):
     assert processes(mixed.w1, "password_checker") == checker
     wait_until(lambda: len(processes(mixed.w1, "haproxy.cfg")) == 1, "one HAProxy is left", step=0.5)
     assert mixed.steady_tasks() == mixed.first_tasks
+
+
+def test_only_a_port_from_before_the_upgrade_bypasses_the_firewall_until_its_exception_ends(mixed):
+    def answers(number):
+        with socket.socket() as client:
+            client.settimeout(1)
+            return client.connect_ex((mixed.w1.address, number)) == 0
+
+    mixed.run(CURRENT, "service", "update", "--quiet", "--publish-add=8090:80", "everywhere")
+    wait_until(lambda: "port 8090/tcp is closed" in mixed.run(CURRENT, "status").stdout, "8090 is closed", step=1)
+    assert (answers(8080), answers(8090)) == (True, False)
+    assert "--enforce-firewall 8080/tcp" in mixed.run(CURRENT, "status").stdout
+    mixed.run(CURRENT, "swarm", "update", "--enforce-firewall", "8080/tcp")
+    wait_until(lambda: not answers(8080), "8080 is closed")
+    mixed.w1.exec(["nft", "insert rule inet own input tcp dport 8090 accept"])
+    assert answers(8090)
 
 
 def test_the_previous_client_updates_at_the_current_feature_level(mixed):

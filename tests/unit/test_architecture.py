@@ -346,7 +346,7 @@ PLACEMENT_QUESTIONS = {
     "stacks/build_architectures images/grants controllers/job_images operations/lost_images",
     "which nodes may keep a service's data": "placement/homes placement/common_homes "
     "placement/bind_homes placement/bind_placement placement/external_volumes control/one_offs",
-    "whose firewalls a host-mode port may bypass": "findings/settings",
+    "whose firewall or forwarding a service depends on": "findings/firewalls findings/settings",
 }
 
 

@@ -99,16 +99,16 @@ class Story:
         self.wait_for("wget -qO- -T 5 -t 1 http://localhost:5432/table", "three rows")
 
     def deploy_database(self) -> None:
-        expect(self.ann("flota stack deploy -c /srv/shop.yml shop"), "5432/tcp", "ufw on m1", "allow=SUBNET")
+        expect(self.ann("flota stack deploy -c /srv/shop.yml shop"), "5432/tcp", "ufw on m1", "ufw allow 5432/tcp")
         self.ann("flota exec shop_db /usr/bin/busybox sh -c 'echo three rows >/data/table'")
-        self.typed.until(
-            "the port is open", lambda: self.client.reaches(f"http://{self.machine.address}:5432/table"), 60
-        )
+        self.wait_for_rows()
+        if self.client.reaches(f"http://{self.machine.address}:5432/table"):
+            raise Wrong("a port that ufw denies answers another machine")
         self.wait_for("flota status", "ufw on m1")
         for line in ("flota status", "flota doctor || true"):
             printed = self.typed(self.machine, line)
-            expect(printed, "5432/tcp is open")
-            if re.search("8080/tcp|ufw allow", printed):
+            expect(printed, "5432/tcp is closed")
+            if re.search("8080/tcp|ufw allow proto", printed):
                 raise Wrong("a port that ufw allows, or that one machine does not need, has a warning")
 
     def boot_offline(self) -> None:

@@ -43,6 +43,7 @@ def neighbours(transcript: Transcript) -> None:
         furnish(typed, machines, full)
         join(typed, plain, full)
         obey_the_doctor(typed, full, "nft 'insert rule inet filter forward", "ufw allow proto udp from ")
+        typed(full, "ufw allow 8080/tcp")
         serve(typed, machines, plain, full, RELOADS)
         reboots(typed, machines, plain, full)
         leave(typed, machines, full)
@@ -58,6 +59,7 @@ def firewalld(transcript: Transcript) -> None:
         typed(full, "firewall-cmd --state")
         join(typed, plain, full)
         obey_the_doctor(typed, full, "firewall-cmd --zone=public --add-rich-rule=")
+        typed(full, "firewall-cmd --add-port=8080/tcp && firewall-cmd --permanent --add-port=8080/tcp")
         serve(typed, machines, plain, full, ("firewall-cmd --reload", "systemctl restart firewalld"))
 
 

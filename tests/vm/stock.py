@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.released.versions import PREVIOUS
 from tests.vm import stock_checks as checks
-from tests.vm import stock_shares
+from tests.vm import stock_firewall, stock_shares
 from tests.vm.adding import bare_laptop, expect, install_commands
 from tests.vm.debian import ROOT, Transcript, Wrong, need, package, package_index, released_package, run
 from tests.vm.machines import NODES, Machines, Typing
@@ -33,7 +33,7 @@ def stock(transcript: Transcript) -> None:
         return package()
 
     with swarm_of_two(transcript, "trixie", checked_package) as swarm:
-        perform(swarm, [*checks.ALL, stock_shares.layout])
+        perform(swarm, [*checks.ALL, stock_shares.layout, stock_firewall.firewall])
 
 
 def shares(transcript: Transcript) -> None:

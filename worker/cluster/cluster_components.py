@@ -121,6 +121,7 @@ class ClusterComponents:
         conditions.carry_over(previous.conditions)
         network.listeners.restore(previous.silent_ports, previous.closed_published_ports)
         self.description = Description(self._describe, self._gauge, self._is_outdated)
+        network.on_denied_ports_change = self.description.refresh_soon
         self.autonomy = Autonomy(
             config.node_id or self.identity.node_id,
             network,
@@ -204,7 +205,7 @@ class ClusterComponents:
     async def stop(self) -> None:
         """End the membership. Assigned tasks and networks stay as they are."""
         self._network.encryption.keys_changed = self._runtime.volumes.changed = lambda: None
-        self._network.wan.reach_changed = lambda: None
+        self._network.wan.reach_changed = self._network.on_denied_ports_change = lambda: None
         self._saved_conditions.close()
         await self._stack.aclose()
 
@@ -259,7 +260,10 @@ class ClusterComponents:
             removed_volumes=disks.removed_volumes,
         )
         description.listeners.extend(self._network.node_listeners())
-        description.bypassed_ports.extend(self._network.bypassed_ports)
+        closed, bypassed = self._network.denied_ports
+        description.closed_ports.extend(closed)
+        description.bypassed_ports.extend(bypassed)
+        description.has_firewall_exemptions = self._network.firewall_exemptions is not None
         description.proxy_ports.extend(self._reverse_proxy.served_ports)
         description.enforces_policy = self._network.enforces_policy
         description.reboot_required, description.installs_packages = disks.reboot_required, disks.installs_packages
@@ -280,7 +284,7 @@ class ClusterComponents:
             return True
         if self._network.node_listeners() != list(described.listeners):
             return True
-        if self._network.bypassed_ports != list(described.bypassed_ports):
+        if described.has_firewall_exemptions != (self._network.firewall_exemptions is not None):
             return True
         if self._reverse_proxy.served_ports != list(described.proxy_ports):
             return True
@@ -302,6 +306,8 @@ class ClusterComponents:
             self._images.use_registries(message.registry_mirrors, message.insecure_registries)
             if message.node.id:
                 self._log_archive.configure(message)
+                has_list = message.HasField("firewall_exemptions")
+                self._network.set_firewall_exemptions(message.firewall_exemptions if has_list else None)
             self._listeners.pop(_MANAGER_PORT, None)
             host, _, port = message.node.manager_status.address.rpartition(":")
             if port.isdecimal():

@@ -156,6 +156,7 @@ class Containers:
         name = task.service_annotations.name or made_up_name(self._random, self._is_taken)
         self._require_free(name)
         task.service_annotations.name = name
+        task.obeys_firewall = True
         task.status.Clear()
         task.status.state = ASSIGNED
         task.meta.created_at.GetCurrentTime()

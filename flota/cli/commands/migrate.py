@@ -158,10 +158,11 @@ async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, s
     """Have the leader try the whole plan. If it would succeed, print the leader's warnings."""
     import grpc
 
-    from flota.client.findings import report
+    from flota.client.findings import findings_of, report
     from flota.model.error_reasons import refused_change
     from flota.rpc.errors import names_in
     from flota.specs.errors import SpecError
+    from flota.specs.findings import PORT_CLOSED
     from flota.specs.rules.files import check_file_spec
     from flota.v1 import specs_pb2 as specs
     from flota.v1.control_pb2 import CheckChangesRequest
@@ -183,7 +184,13 @@ async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, s
     if not steps:
         return None
     try:
-        report(await session.control.CheckChanges(request), session.warn)
+        answer = await session.control.CheckChanges(request)
+        # Docker's ports bypass the firewall, so a closed one would lose its clients.
+        if closed := [finding for finding in findings_of(answer) if finding.code == PORT_CLOSED]:
+            # The findings of a single change may name no service.
+            step = next(one for one in steps if one.kind == "service" and closed[0].service in ("", one.name))
+            return step, "; ".join(one.but(service="") for one in closed if one.service == closed[0].service)
+        report(answer, session.warn)
     except grpc.aio.AioRpcError as error:
         details = error.details() or ""
         refused = refused_change(names_in(error), details)

@@ -17,7 +17,7 @@ from flota.specs.settings.swarm import SWARM_SETTINGS
 
 if TYPE_CHECKING:
     from flota.specs.settings.row import Setting
-    from flota.v1.objects_pb2 import Cluster
+    from flota.v1.objects_pb2 import Cluster, FirewallExemptions
 
 
 @click.command(
@@ -33,6 +33,12 @@ if TYPE_CHECKING:
 )
 @cluster_options
 @subnet_options
+@click.option(
+    "--enforce-firewall",
+    multiple=True,
+    metavar="PORT[-PORT][/PROTOCOL]|all",
+    help="Let the nodes' firewalls decide about a port that was published before 0.11.0; can be repeated.",
+)
 @options_only_of("swarm update")
 @with_session
 async def update(session: Session, /, **flags: Any) -> None:
@@ -53,6 +59,7 @@ async def update(session: Session, /, **flags: Any) -> None:
         _check_features(cluster, values)
         apply_settings(cluster.spec, values)
         request = UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec, subnets=subnets)
+        request.enforce_firewall.extend(one for text in flags["enforce_firewall"] for one in _exempt(cluster, text))
         return (await session.control.UpdateCluster(request)).cluster, cluster.renumbering.number
 
     updated, before = await retry_on_conflict(once)
@@ -67,6 +74,26 @@ async def update(session: Session, /, **flags: Any) -> None:
         echo(unlock_words(key))
     if subnets is not None:
         await report_renumbering(session, updated, before)
+
+
+def _exempt(cluster: Cluster, text: str) -> list[FirewallExemptions.Ports]:
+    """Return the ports that a value of --enforce-firewall names. Raises BadFlag, CommandFailed, SpecError."""
+    from flota.specs.networks.firewall_exemptions import Ports, is_exempt
+    from flota.specs.syntax.ports import port_number, protocol_of
+
+    if not cluster.HasField("firewall_exemptions"):
+        raise CommandFailed("--enforce-firewall needs flota 0.11.0 on all managers: upgrade them")
+    if text == "all":
+        return list(cluster.firewall_exemptions.ports)
+    numbers, _, protocol = text.partition("/")
+    first, dash, last = numbers.partition("-")
+    ports = Ports(protocol=protocol_of(protocol or "tcp", text), first=port_number(first, text))
+    ports.last = port_number(last, text) if dash else ports.first
+    if ports.last < ports.first:
+        raise BadFlag(f"invalid --enforce-firewall {text!r}: the range ends before it begins")
+    if not is_exempt(cluster.firewall_exemptions, ports.protocol, range(ports.first, ports.last + 1)):
+        raise CommandFailed(f"port {text} has no exception: the nodes' firewalls decide about it already")
+    return [ports]
 
 
 def _check_features(cluster: Cluster, values: dict[Setting, Any]) -> None:

@@ -118,6 +118,13 @@ def versions(machine: Machine) -> Iterator[Finding]:
 
 _APPARMOR_PROFILES = "/sys/kernel/security/apparmor/profiles"
 _NETDEV_CHAIN = "add table netdev try; add chain netdev try try { type filter hook ingress device lo priority 0; }"
+# What overlay/firewall/admission.py needs.
+_REDIRECTION = (
+    "tc qdisc add dev lo clsact",
+    "tc filter add dev lo egress bpf bytecode '1,6 0 0 0' action mirred ingress redirect dev lo",
+    "nft 'table ip try { chain try { dup to 127.0.0.1 device lo; }; }'",
+    "nft 'table netdev try { chain try { fwd to lo; }; }'",
+)
 # Each entry: feature name, test command, whether the feature is required, and the fix.
 _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
     ("namespaces", ("unshare", "-n", "-m", "-u", "-i", "true"), True, "run as root, on a kernel with namespaces"),
@@ -135,6 +142,13 @@ _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
         ("unshare", "-n", "nft", _NETDEV_CHAIN),
         False,
         "tasks here can forge addresses, and the node enforces no network policy: boot a kernel with NF_TABLES_NETDEV",
+    ),
+    (
+        "packet redirection",
+        ("unshare", "-n", "sh", "-c", " && ".join(_REDIRECTION)),
+        False,
+        "published ports bypass a firewall without it: install iproute2, and "
+        "modprobe -a sch_ingress cls_bpf act_mirred nft_dup_ipv4 nft_dup_ipv6 nft_fwd_netdev",
     ),
     (
         "WireGuard",

@@ -8,7 +8,7 @@ from flota.cli.doctor.finding import Finding, Verdict, ok
 from flota.cli.output.problems import acknowledgement_line
 from flota.client.problems import list_problems
 from flota.specs.node_names import node_name
-from flota.specs.problems import FIREWALL_BYPASSED_CODE, is_advice, severity_word
+from flota.specs.problems import FIREWALL_BYPASSED_CODE, FIREWALL_CLOSED_CODE, is_advice, severity_word
 from flota.v1.control_pb2 import ListNodesRequest
 from flota.v1.objects_pb2 import ManagerStatus
 from flota.v1.problems_pb2 import Problem
@@ -53,8 +53,8 @@ def finding_of(problem: Problem) -> Finding:
 
 
 def _verdict(problem: Problem) -> Verdict:
-    # An open port alerts nobody, but it has not passed the check either.
-    if problem.code == FIREWALL_BYPASSED_CODE and not problem.HasField("acknowledgement"):
+    # A denied port alerts nobody, but it has not passed the check either.
+    if problem.code in (FIREWALL_BYPASSED_CODE, FIREWALL_CLOSED_CODE) and not problem.HasField("acknowledgement"):
         return "warning"
     if is_advice(problem):
         return "ok"

@@ -17,7 +17,10 @@ from flota.cli.take_over.networks import match_networks
 from flota.cli.take_over.placement import has_moved, pin_to, services_to_pin
 from flota.cli.take_over.report import hand_back_command
 from flota.model.command_lines import shell_words
+from flota.model.networks.network_options import HOST
+from flota.model.networks.port_ranges import port_ranges
 from flota.specs.enum_names import word
+from flota.specs.networks.firewalls import closed
 from flota.specs.ownership import TAKEN_OVER
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import has_job_mode
@@ -219,12 +222,25 @@ def _refusals(plan: Plan) -> Iterator[str]:
         if facts.flota_volumes.get(volume) and not is_older_than_docker:
             yield f"flota's volume {volume} already has data. {_ways_around(volume, facts)}"
     yield from unhealthy_refusals(facts)
+    yield from _of_firewall(facts)
     for container in _without_service(facts):
         if container.is_running:
             yield (
                 f"container {container.name} runs, but no service of the files would replace it: "
                 f"add its file (-c) or profile (--profile), or docker stop {shell_words(container.name)}"
             )
+
+
+def _of_firewall(facts: Facts) -> Iterator[str]:
+    """Docker's ports bypass this node's firewall, and flota's do not."""
+    for spec in facts.stack.services:
+        is_on_host = any(network.target == HOST for network in spec.task.networks)
+        for ports in () if is_on_host else port_ranges(spec.endpoint):
+            for denied in closed(ports, [facts.node]):
+                yield (
+                    f"service {spec.annotations.name}: with flota, published {denied.closed_text}; {denied.remedy}; "
+                    "if only this machine uses it, publish it on 127.0.0.1"
+                )
 
 
 def _ways_around(volume: str, facts: Facts) -> str:

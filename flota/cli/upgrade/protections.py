@@ -6,7 +6,7 @@ from flota.cli.output.screen import echo
 from flota.cli.session import Session
 from flota.client.errors import ClientError
 from flota.client.problems import list_problems
-from flota.specs.problems import NO_LEADER_CODE, PROTECTION, no_leader
+from flota.specs.problems import FIREWALL_BYPASSED_CODE, NO_LEADER_CODE, PROTECTION, no_leader
 
 
 async def print_missing_protections(session: Session) -> None:
@@ -17,7 +17,7 @@ async def print_missing_protections(session: Session) -> None:
         problems = [no_leader()]
     if any(one.code == NO_LEADER_CODE for one in problems):
         echo("flota: warning: cannot check which protections are still off; run flota status", err=True)
-    elif missing := [one for one in problems if one.code.startswith(PROTECTION)]:
+    elif missing := [one for one in problems if one.code.startswith((PROTECTION, FIREWALL_BYPASSED_CODE))]:
         echo("These protections are not switched on yet:")
         for one in missing:
             echo(f"  {one.text}", f"    → {one.fix}")

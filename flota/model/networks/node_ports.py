@@ -17,7 +17,7 @@ VOLUME_PORTS = range(7954, 7962)
 ENCRYPTED_PORTS = (51820, 51821)
 # The maximum length of NodeDescription.listeners.
 MAX_LISTENERS = 200
-# The maximum length of NodeDescription.bypassed_ports.
+# The maximum length of NodeDescription.bypassed_ports and closed_ports.
 MAX_BYPASSED_RANGES = 200
 
 # By (protocol, port). On these, and on the swarm's VXLAN port, flota's traffic never reaches a published port.

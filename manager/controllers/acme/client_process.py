@@ -18,7 +18,8 @@ from flota.manager.store import Store
 from flota.manager.store.versions import secrets_for
 from flota.model.routes.reverse_proxy import ACCOUNT, CHALLENGE, CHALLENGED_HOST, EAB, PURPOSE
 from flota.specs.constraints import node_fits
-from flota.v1.objects_pb2 import Secret
+from flota.specs.networks.firewalls import closed, tcp_port
+from flota.v1.objects_pb2 import Node, Secret
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("acme")
@@ -59,12 +60,14 @@ async def obtain(secrets: records.Secrets, settings: Settings, host: str, replac
         "host": host, "dns": bool(settings.dns_command), "profile": settings.profile, "replaces": replaces,
     }  # fmt: skip
     environment, presented = dict(settings.dns_environment), list[tuple[str, str]]()
+    is_challenged_by_http = False
     try:
         async with _client(job, _ORDER_LIMIT + (dns_command.LIMIT if settings.dns_command else 0)) as client:
             async for message in _messages(client):
                 if "certificate" in message:
                     return str(message["certificate"] + message["key"]).encode()
                 if "path" in message:
+                    is_challenged_by_http = True
                     await _publish(secrets, host, message["path"], message["answer"])
                 elif "record" in message:
                     presented.append((message["record"], message["answer"]))
@@ -76,6 +79,10 @@ async def obtain(secrets: records.Secrets, settings: Settings, host: str, replac
                 with suppress(BrokenPipeError):
                     await client.write(b"ready\n")
         raise Refused("the ACME client exited without a result")
+    except Refused as refused:
+        for denied in closed(tcp_port(80), _proxy_nodes(secrets.store)) if is_challenged_by_http else ():
+            refused.why += f"; {denied.closed_text}; {denied.remedy}"
+        raise
     finally:
         for record in presented:
             if error := await dns_command.run(settings.dns_command, "cleanup", *record, environment):
@@ -160,16 +167,8 @@ async def _publish(secrets: records.Secrets, host: str, path: str, answer: str) 
 
 async def _until_answered(store: Store, host: str, path: str, answer: str) -> None:
     """Wait up to `_SPREAD` seconds until all nodes serve the challenge. The server may ask any node, and only once."""
-    cluster = store.cluster
-    constraints = cluster.spec.front_door_constraints if cluster is not None else ()
-    unreachable = {
-        node.status.address: node.description.hostname
-        for node in store.nodes
-        if node.status.state in _SERVING
-        and node.status.address
-        and not node.description.door_trouble
-        and node_fits(constraints, node)
-    }
+    nodes = (node for node in _proxy_nodes(store) if node.status.address)
+    unreachable = {node.status.address: node.description.hostname for node in nodes}
 
     async def watch(address: str) -> None:
         response = ""
@@ -183,6 +182,12 @@ async def _until_answered(store: Store, host: str, path: str, answer: str) -> No
             await asyncio.gather(*map(watch, list(unreachable)))
     if unreachable:
         _log.warning("nodes do not answer the ACME server's question yet", nodes=sorted(unreachable.values()))
+
+
+def _proxy_nodes(store: Store) -> list[Node]:
+    constraints = store.cluster.spec.front_door_constraints if store.cluster is not None else ()
+    serving = (node for node in store.nodes if node.status.state in _SERVING and not node.description.door_trouble)
+    return [node for node in serving if node_fits(constraints, node)]
 
 
 async def _ask(address: str, host: str, path: str) -> str:

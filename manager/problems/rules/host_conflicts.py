@@ -1,6 +1,5 @@
-"""What flota overrides or collides with on its machines: their listeners, firewalls and subnets."""
+"""What flota overrides or collides with on its machines: their listeners and subnets."""
 
-import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 
 from flota.manager.problems.model import (
@@ -20,11 +19,10 @@ from flota.model.command_lines import shell_words
 from flota.model.networks.address_ranges import Range, parsed
 from flota.model.networks.network_options import HOST, is_in_lan
 from flota.model.networks.node_ports import TCP
-from flota.model.networks.port_ranges import PortRange, port_ranges, ports_at
+from flota.model.networks.port_ranges import port_ranges, ports_at
 from flota.model.routes.reverse_proxy import PORTS
 from flota.model.task_states import REPLICAS
 from flota.specs.enum_names import word
-from flota.specs.networks.bypassed_firewalls import bypasses, has_firewall
 from flota.specs.networks.port_conflicts import (
     defers_ports,
     ingress_ports,
@@ -35,7 +33,7 @@ from flota.specs.networks.port_conflicts import (
 from flota.specs.networks.subnets import bridges_of, collisions, overlap, subnets_of
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
-from flota.specs.problems import FIREWALL_BYPASSED_CODE, SUBNET_CONFLICT_CODE
+from flota.specs.problems import SUBNET_CONFLICT_CODE
 from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.problems_pb2 import Problem
@@ -50,15 +48,6 @@ CONFLICT = Code(
     "so that the service is unreachable there. flota also serves a port that Docker publishes too.",
     remedy="Publish another port, or only on another address, or stop the program.",
 )
-FIREWALL_BYPASSED = Code(
-    FIREWALL_BYPASSED_CODE,
-    "network",
-    ADVICE,
-    meaning="A node's firewall closes a port, but the port is [open](host.md#firewalls), because a service publishes "
-    "it or the reverse proxy has it.",
-    remedy="Restrict the port with [`allow=`](network-policy.md#allowed-clients-of-a-published-port). If it is meant "
-    "for everyone, allow it in the firewall.",
-)
 SUBNET_CONFLICT = Code(
     SUBNET_CONFLICT_CODE,
     "network",
@@ -70,11 +59,10 @@ SUBNET_CONFLICT = Code(
 )
 
 
-async def port_problems_of(store: Store, node: Node) -> list[Problem]:
-    """Return the conflicts of one node's ports, for `doctor` on a worker."""
+async def port_conflicts_of(store: Store, node: Node) -> list[Problem]:
+    """Return the conflicts of one node's ports."""
     hidden = [problem async for problem in _hidden_listeners(store, [node])]
-    bypassed = [problem async for problem in _bypassed_firewalls(store, [node])]
-    return [*hidden, *bypassed, *_of_proxy(node)]
+    return [*hidden, *_of_proxy(node)]
 
 
 @whole_swarm("node", "service")
@@ -97,11 +85,11 @@ async def _hidden_listeners(store: Store, nodes: Iterable[Node]) -> AsyncIterato
             for problem in _conflicts(service, ingress, listening[number].values()):
                 yield problem
             if host_mode := [port for port in ports if port not in ingress]:
-                for problem in _conflicts(service, host_mode, _with_host_ports(store, service, listening[number])):
+                for problem in _conflicts(service, host_mode, with_host_ports(store, service, listening[number])):
                     yield problem
 
 
-def _with_host_ports(store: Store, service: Service, nodes: Mapping[str, Node]) -> list[Node]:
+def with_host_ports(store: Store, service: Service, nodes: Mapping[str, Node]) -> list[Node]:
     """Return those of the nodes that publish host-mode ports. A task on the host's network is a listener instead."""
     running = filter(is_started_and_healthy, tasks_of(store, service.id, REPLICAS))
     node_ids = {task.node_id for task in running if all(network.target != HOST for network in task.spec.networks)}
@@ -128,33 +116,6 @@ def _conflicts(service: Service, ports: Iterable[PortConfig], nodes: Collection[
         yield CONFLICT.problem(service, f"service {name}: {text}", fix, part=f"{port.published_port}/{protocol}")
 
 
-@whole_swarm("node", "service")
-def firewalls(view: View) -> AsyncFindings:
-    return _bypassed_firewalls(view.store, list(view.store.nodes))
-
-
-async def _bypassed_firewalls(store: Store, nodes: Iterable[Node]) -> AsyncIterator[Problem]:
-    protected = {node.id: node async for node in each(nodes) if has_firewall(node)}
-    async for service in each(list(store.services) if protected else []):
-        name = service.spec.annotations.name
-        for ports in port_ranges(service.endpoint):
-            is_ingress = ports.first.publish_mode == PortConfig.PUBLISH_MODE_INGRESS
-            for bypass in bypasses(
-                ports, protected.values() if is_ingress else _with_host_ports(store, service, protected)
-            ):
-                port = bypass.port
-                change = f"--publish-add {shell_words(bypass.restricted())}"
-                if not any(ports_at(port_ranges(service.spec.endpoint), {port.published_port})):
-                    # The spec has this port without a number, so --publish-add would not replace it.
-                    target = f"{port.target_port}/{word(PortConfig.Protocol, port.protocol)}"
-                    change = f"--publish-rm {shell_words(target)} {change}"
-                text = f"service {name}: published {bypass.text}"
-                yield FIREWALL_BYPASSED.problem(
-                    service, text, f"flota service update {change} {shell_words(name)}", part=bypass.name
-                )
-            await asyncio.sleep(0)
-
-
 @each_node
 def reverse_proxy(view: View, node: Node) -> Findings:
     return _of_proxy(node)
@@ -170,9 +131,6 @@ def _of_proxy(node: Node) -> Iterator[Problem]:
             constraint = shell_words("--front-door-constraint", f"node.hostname!={name}")
             fix = f"give the program another port, or serve routes on other nodes: flota swarm update {constraint}"
             yield CONFLICT.problem(node, f"the reverse proxy: {text}", fix, part=str(number))
-        for bypass in bypasses(PortRange(port), [node]):
-            fix = "restrict private routes with allow=SUBNET, and allow the port in the firewall"
-            yield FIREWALL_BYPASSED.problem(node, f"the reverse proxy's {bypass.text}", fix, part=str(number))
 
 
 @whole_swarm("node", "network", "cluster")

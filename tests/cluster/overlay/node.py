@@ -20,7 +20,7 @@ from flota.overlay.kernel import nft_messages
 from flota.overlay.probing.data_path import listeners, pacing, prober, sending
 from flota.overlay.probing.liveness.readiness import Readiness
 from flota.v1.dispatcher_pb2 import AssignmentsMessage
-from flota.v1.objects_pb2 import Task
+from flota.v1.objects_pb2 import FirewallExemptions, Task
 
 READINESS = Readiness(lambda changes, complete: None)
 PROBING = []
@@ -47,6 +47,10 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
             return {}
         case "closed_ports":
             return {"routed": network.listeners.closed_routed, "published": network.listeners.closed_published}
+        case "enforce_firewall":
+            network.set_firewall_exemptions(FirewallExemptions())
+            await network.settled()
+            return {}
         case "forward":
             await network.ingress.forward_ports(request["ports"])
             return {}

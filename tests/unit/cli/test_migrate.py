@@ -72,6 +72,23 @@ def test_what_the_leader_refuses_is_in_the_plan_and_can_be_left_out(swarm, docke
     assert list(stored(swarm)) == ["web"]
 
 
+@pytest.mark.parametrize("others", [[], ["api"]])
+def test_a_port_that_a_firewall_would_close_is_refused_before_anything_is_created(swarm, docker, migrate, others):
+    docker["services"] = [*map(service, others), service("web")]
+    docker["services"][-1]["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}
+    node = copy.deepcopy(swarm.cluster.node("m1"))
+    node.description.closed_ports.add(firewall="ufw", first=23, last=8080)
+    swarm.run(swarm.cluster.put(node))
+    done = migrate("--apply")
+    assert (done.status, stored(swarm)) == (1, {})
+    assert re.search(r"! service web\n.*ufw allow 8080/tcp", done.out)
+
+    node = copy.deepcopy(swarm.cluster.node("m1"))
+    node.description.closed_ports[0].last = 8079
+    swarm.run(swarm.cluster.put(node))
+    assert migrate("--apply").status == 0
+
+
 def test_an_empty_secret_is_refused_before_anything_is_created(swarm, docker, migrate, tmp_path):
     docker["configs"] = [{"Spec": {"Name": "page", "Data": "eA=="}}]
     docker["secrets"] = [{"Spec": {"Name": "key"}}]

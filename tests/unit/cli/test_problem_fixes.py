@@ -96,6 +96,21 @@ class SceneInProcess(ProblemLab):
         self._daemon.run(self._daemon.cluster.add_node(name))
         self._daemon.run(self._daemon.cluster.store.update(describe))
 
+    def exempt_from_firewall(self, owner, number):
+        cluster = copy.deepcopy(self._daemon.cluster.store.cluster)
+        cluster.firewall_exemptions.ports.add(owner=owner, first=number, last=number)
+        self._daemon.run(self._daemon.cluster.put(cluster))
+        self.report_exempt_ports()
+
+    def report_exempt_ports(self):
+        """Describe m1 as a node whose firewall denies all ports."""
+        cluster = self._daemon.cluster
+        node = copy.deepcopy(cluster.node("m1"))
+        del node.description.bypassed_ports[:]
+        for ports in cluster.store.cluster.firewall_exemptions.ports:
+            node.description.bypassed_ports.add(firewall="ufw", first=ports.first, last=ports.last)
+        self._daemon.run(cluster.put(node))
+
     def add_node_with_conflicting_log(self, name):
         store, node = self._daemon.cluster.store, self._daemon.run(self._daemon.cluster.add_node(name))
         self.nodes.append(name)

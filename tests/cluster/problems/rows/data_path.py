@@ -42,13 +42,21 @@ def port_of_a_program_of_the_node(scene):
     yield
 
 
-@row("firewall-bypassed", "services", "exposed", "8098/tcp is open to all clients.*nftables on w1")
+@row("firewall-closed", "services", "exposed", "8098/tcp is closed by the firewall.*nftables on w1")
 def port_that_a_firewall_closes(scene):
     chain = "chain input { type filter hook input priority 0; tcp dport 8098 drop; }"
     scene.nodes["w1"].exec(["nft", f"table inet own {{ {chain}; }}"])
     scene.service("exposed", "-p", "8098:80", script=SERVER.format(80))
+    yield
+
+
+@row("firewall-bypassed", IN_PROCESS, "legacy", "8096/tcp bypasses the firewall.*ufw on m1")
+def port_from_before_the_upgrade(scene):
+    scene.service("legacy", "-p", "8096:80", script=SERVER.format(80))
+    scene.exempt_from_firewall("legacy", 8096)
     problem = yield
-    scene.run_fix(problem, SUBNET="192.0.2.0/24")
+    scene.paste(problem)
+    scene.report_exempt_ports()
 
 
 @row("subnet-conflict", IN_PROCESS, "ingress", "collides with 10.0.0.0/24, an address or route of w9")

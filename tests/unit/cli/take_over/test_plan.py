@@ -242,6 +242,16 @@ def test_a_written_folder_is_not_shipped(writable, is_folder, refusals):
     assert len(make_plan(given).refusals) == refusals
 
 
+@pytest.mark.parametrize(
+    ("port", "is_refused"), [("5432:5432", True), ("8080:5432", False), ("127.0.0.1:5432:5432", False)]
+)
+def test_a_port_that_the_firewall_would_close_is_refused(port, is_refused):
+    node = Node(description={"closed_ports": [{"firewall": "ufw", "first": 23, "last": 8079}]})
+    text = FILE.replace("image: postgres", f"image: postgres, ports: ['{port}']")
+    refusals = make_plan(facts(text, node=node)).refusals
+    assert ["ufw allow 5432/tcp" in refusal for refusal in refusals] == [True] * is_refused
+
+
 def test_a_few_bytes_outside_the_mounts_are_not_listed():
     assert make_plan(facts(containers=[replace(APP, written_bytes=2), DB])).lost == ["the containers' logs"]
 

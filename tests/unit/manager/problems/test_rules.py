@@ -325,13 +325,34 @@ async def test_a_published_port_on_which_a_node_listens_is_reported(swarm, numbe
         ("published_port: 5432 publish_mode: PUBLISH_MODE_HOST", 0),
     ],
 )
-async def test_a_port_that_bypasses_a_firewall_is_advice(swarm, port, count):
+@pytest.mark.parametrize(
+    ("code", "field", "state"),
+    [
+        ("firewall-closed", "closed_ports", "answers only the clients that the firewall names (ufw on m1)"),
+        ("firewall-bypassed", "bypassed_ports", "bypasses the firewall (ufw on m1), whose rules deny it"),
+    ],
+)
+async def test_a_port_that_a_firewall_denies_is_advice(swarm, port, count, code, field, state):
     await swarm.add()
-    closed = 'bypassed_ports { firewall: "ufw" first: 81 last: 5432 interface: "eth0" addresses: "203.0.113.1" }'
-    await swarm.change(swarm.node("m1"), f'description {{ {closed} data_path_address: "100.64.0.1" }}')
+    denied = 'firewall: "ufw" first: 81 last: 5432 interface: "eth0" addresses: "203.0.113.1" admits_some: true'
+    await swarm.change(swarm.node("m1"), f'description {{ {field} {{ {denied} }} data_path_address: "100.64.0.1" }}')
     await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ {port} }} }}")
-    text = "advice: service web: published port 5432/tcp is open to all clients: it bypasses the firewall (ufw on m1)"
-    assert [line.partition(" → ")[0] for line in await swarm.said("firewall-bypassed")] == [text] * count
+    text = f"advice: service web: published port 5432/tcp {state}"
+    assert [line.partition(" → ")[0] for line in await swarm.said(code)] == [text] * count
+
+
+async def test_an_exempt_port_comes_with_the_commands_that_admit_it_and_end_the_exception(swarm):
+    await swarm.add()
+    denied = 'bypassed_ports { firewall: "ufw" first: 80 last: 5432 }'
+    of_container = 'bypassed_ports { firewall: "ufw" first: 6379 last: 6379 container: "cache" }'
+    await swarm.change(swarm.node("m1"), f"description {{ {denied} {of_container} proxy_ports: 80 }}")
+    await swarm.change(swarm.service("web"), 'endpoint { ports { published_port: 5432 allow: "10.0.5.0/24" } }')
+    await swarm.change(swarm.store.cluster, "firewall_exemptions { ports { first: 80 last: 5432 } }")
+    assert sorted(line.partition("on m1: ")[2] for line in await swarm.said("firewall-bypassed")) == [
+        "ufw allow 5432/tcp; then, to end the exception: flota swarm update --enforce-firewall 5432/tcp",
+        "ufw allow 6379/tcp; to end the exception, create the container again",
+        "ufw allow 80/tcp; then, to end the exception: flota swarm update --enforce-firewall 80/tcp",
+    ]
 
 
 @pytest.mark.parametrize(

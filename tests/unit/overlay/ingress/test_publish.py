@@ -21,6 +21,7 @@ from flota.overlay.desired.published_ports import (
     without,
 )
 from flota.overlay.errors import PortTaken
+from flota.overlay.firewall.admission import Admission
 from flota.overlay.ingress.loader import Publisher
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.specs.syntax.ports import parse_port
@@ -255,7 +256,7 @@ def publisher(tmp_path_factory: pytest.TempPathFactory) -> Publisher:
     def listening(port: Port) -> bool:
         return port == ("tcp", 22)
 
-    return Publisher(tmp_path_factory.mktemp("run"), NamespaceThreads(0), Random(1), listening)
+    return Publisher(tmp_path_factory.mktemp("run"), NamespaceThreads(0), Random(1), Admission(), listening)
 
 
 def test_host_ports_are_reserved_all_or_none(publisher: Publisher) -> None:

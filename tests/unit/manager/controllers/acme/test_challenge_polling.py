@@ -1,6 +1,8 @@
 """How long an order waits: for the nodes to answer a challenge, and for the server to validate it."""
 
+from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from acme import messages
@@ -66,3 +68,26 @@ def test_polling_stops_at_its_deadline(monkeypatch):
     with pytest.raises(client.Pending):
         client.validate(server, SimpleNamespace(retry_after=50), None, server, None)
     assert server.polls == [50, 100, 115]
+
+
+@pytest.mark.parametrize(
+    ("challenges", "last_closed", "is_named"),
+    [
+        ([{"path": "/a", "answer": "b"}], 80, True),
+        # The port is open, or the order has failed before any challenge.
+        ([{"path": "/a", "answer": "b"}], 79, False),
+        ([], 80, False),
+    ],
+)
+async def test_a_failed_challenge_names_the_closed_port(monkeypatch, challenges, last_closed, is_named):
+    replies = [*challenges, {"error": "no answer", "retry_after": 0, "for_all": False}]
+    child = AsyncMock(**{"receive.side_effect": replies})
+    monkeypatch.setattr(client_process, "_client", lambda job, limit: nullcontext(child))
+    monkeypatch.setattr(client_process, "_account_job", lambda store, settings: {})
+    closed = [{"firewall": "ufw", "first": 23, "last": last_closed}]
+    secrets = AsyncMock(store=SimpleNamespace(cluster=None, nodes=[Node(description={"closed_ports": closed})]))
+    settings = SimpleNamespace(dns_command="", profile="", dns_environment={})
+    with pytest.raises(client_process.Refused) as refused:
+        await client_process.obtain(secrets, settings, "a.test", "")
+    assert refused.value.why.startswith("no answer")
+    assert refused.value.why.endswith("ufw allow 80/tcp") == is_named

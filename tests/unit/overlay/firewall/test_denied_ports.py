@@ -1,8 +1,9 @@
-"""The ports that a firewall closes for the machine's programs, but not for published ports."""
+"""The ports that a firewall denies, as the node reports them."""
 
 from flota.model.networks.node_ports import TCP
-from flota.overlay.firewall.bypassed_ports import bypassed_ports
+from flota.overlay.firewall.denied_ports import denied_ports
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
+from flota.overlay.ingress.exempt_ports import Exempt, closed_and_bypassed
 from tests.unit.overlay.testbed import in_testbed
 
 UFW = """-P INPUT DROP
@@ -19,7 +20,7 @@ UFW = """-P INPUT DROP
 -A FORWARD -j FLOTA-FORWARD
 -A FLOTA-FORWARD -o fl-+ -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT
 """
-# Maps ufw's rules to whether a published port 5432/tcp bypasses them.
+# Maps ufw's rules to whether an exempt port 5432/tcp bypasses them.
 UFW_RULES = {
     # The first rule for the port decides, or else the policy.
     "input -p tcp -m tcp --dport 22 -j ACCEPT": True,
@@ -36,7 +37,8 @@ UFW_RULES = {
     "input -m recent --update --seconds 30 -j REJECT; input -j ACCEPT": False,
     # Rules for forwarded packets cover a published port.
     "forward -p tcp -m tcp --dport 5432 -j DROP": False,
-    "forward -p tcp -m tcp --dport 5432 -j ACCEPT": False,
+    # `ufw route allow` does not open the port once its exemption has ended.
+    "forward -p tcp -m tcp --dport 5432 -j ACCEPT": True,
     "forward -i br0 -o br0 -j ACCEPT": True,
 }
 NFTABLES_RULES = {
@@ -58,12 +60,32 @@ NFTABLES_RULES = {
 }
 
 
+def reports(*listings, is_enforced):
+    denials = denied_ports(dict(zip(["iptables-nft"], listings, strict=False)), "lan0")
+    closed, bypassing = closed_and_bypassed(denials, Exempt(), is_enforced=is_enforced)
+    assert not (bypassing if is_enforced else closed)
+    return [one for one in closed + bypassing if one.protocol == TCP and one.first <= 5432 <= one.last]
+
+
 def bypassed(*listings):
-    return [
-        one.firewall
-        for one in bypassed_ports(listings, "lan0")
-        if one.protocol == TCP and one.first <= 5432 <= one.last
-    ]
+    return [one.firewall for one in reports(*listings, is_enforced=False)]
+
+
+@in_testbed
+async def test_a_report_says_where_to_open_the_port_and_whether_some_clients_pass(testbed):
+    node = await testbed.machine()
+    for rule, admits_some in (("--dport 22", False), ("-s 10.0.0.0/8", True), ("-s 10.0.0.0/8 --dport 22", False)):
+        [found] = reports(f"{UFW}-A ufw-user-input -p tcp {rule} -j ACCEPT\n", is_enforced=True)
+        assert (found.place, found.admits_some) == ("iptables-nft", admits_some)
+    hook = "type filter hook input priority 0; policy drop"
+    node.nft(f"table inet own {{ chain in {{ {hook}; ip saddr 10.0.0.0/8 accept; }}; }}")
+    assert [(one.place, one.admits_some) for one in reports(is_enforced=True)] == [("inet own in", True)]
+    for zones in ("filter_INPUT_ZONES", "filter_INPUT_POLICIES"):
+        rules = "iifname eth9 goto filter_IN_public; jump filter_IN_policy_a; iifname lan0 goto filter_IN_dmz"
+        empty = "".join(f"chain filter_IN_{name} {{ }}; " for name in ("public", "dmz", "policy_a"))
+        chains = f"{empty}chain {zones} {{ {rules}; }}; chain filter_INPUT {{ {hook}; jump {zones}; }}"
+        node.nft(f"flush ruleset; table inet firewalld {{ {chains}; }}")
+        assert [(one.firewall, one.place) for one in reports(is_enforced=True)] == [("firewalld", "dmz")]
 
 
 @in_testbed
@@ -89,8 +111,8 @@ async def test_nftables_is_bypassed_where_it_closes_a_port_for_input_only(testbe
 @in_testbed
 async def test_only_the_addresses_of_the_evaluated_interface_are_reported(testbed):
     node = await testbed.machine()
-    assert list(bypassed_ports([UFW], "lan0")[0].addresses) == [node.address]
-    assert not bypassed_ports([UFW], "")[0].addresses
+    assert list(denied_ports({"iptables": UFW}, "lan0")[0].common.addresses) == [node.address]
+    assert not denied_ports({"iptables": UFW}, "")[0].common.addresses
 
 
 @in_testbed
@@ -102,4 +124,4 @@ async def test_a_new_address_is_reported_although_no_rule_has_changed(testbed):
     exceptions.repair()
     node.ip("address add 203.0.113.1/32 dev lan0")
     exceptions.repair_legacy()
-    assert set(exceptions.bypassed[0].addresses) == {node.address, "203.0.113.1"}
+    assert set(exceptions.denials[0].common.addresses) == {node.address, "203.0.113.1"}

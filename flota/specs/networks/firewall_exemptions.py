@@ -1,0 +1,30 @@
+"""Reads and shortens the list of the ports that bypass the nodes' firewalls since an upgrade. Pure."""
+
+from collections.abc import Iterator
+
+from flota.v1.objects_pb2 import FirewallExemptions
+
+Ports = FirewallExemptions.Ports
+
+
+def is_exempt(exemptions: FirewallExemptions, protocol: int, numbers: range) -> bool:
+    """Whether any of these ports is exempt."""
+    return any(
+        one.protocol == protocol and one.first < numbers.stop and numbers.start <= one.last for one in exemptions.ports
+    )
+
+
+def end_exemption(exemptions: FirewallExemptions, ended: Ports) -> None:
+    """Remove these ports, whatever their owner."""
+    rest = [part for one in exemptions.ports for part in _without(one, ended)]
+    del exemptions.ports[:]
+    exemptions.ports.extend(rest)
+
+
+def _without(ports: Ports, ended: Ports) -> Iterator[Ports]:
+    spans = [(ports.first, ports.last)]
+    if ports.protocol == ended.protocol and ended.first <= ended.last:
+        spans = [(ports.first, min(ports.last, ended.first - 1)), (max(ports.first, ended.last + 1), ports.last)]
+    for first, last in spans:
+        if first <= last:
+            yield Ports(protocol=ports.protocol, first=first, last=last, owner=ports.owner)

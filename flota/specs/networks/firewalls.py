@@ -1,0 +1,110 @@
+"""Finds the published ports that nodes' firewalls deny, by the nodes' reports, and says how to open them. Pure."""
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from flota.model.command_lines import shell_words
+from flota.model.networks.node_ports import TCP
+from flota.model.networks.port_ranges import PortRange
+from flota.specs.enum_names import word
+from flota.specs.networks.port_conflicts import short_list
+from flota.specs.node_names import node_name
+from flota.v1.objects_pb2 import BypassedPorts, Node
+from flota.v1.types_pb2 import NodeState, PortConfig
+
+
+class DeniedPorts(NamedTuple):
+    """Consecutive published ports, with the reports of the nodes whose firewalls deny them."""
+
+    protocol: PortConfig.Protocol.ValueType
+    numbers: range
+    reports: list[tuple[Node, BypassedPorts]]
+
+    @property
+    def name(self) -> str:
+        return self._written("-")
+
+    @property
+    def closed_text(self) -> str:
+        if all(report.admits_some for _, report in self.reports):
+            return f"port {self.name} answers only the clients that the firewall names ({self._firewalls()})"
+        return f"port {self.name} is closed by the firewall ({self._firewalls()})"
+
+    @property
+    def bypass_text(self) -> str:
+        return f"port {self.name} bypasses the firewall ({self._firewalls()}), whose rules deny it"
+
+    @property
+    def remedy(self) -> str:
+        """The commands that admit all clients, each with the nodes on which to run it."""
+        nodes: dict[str, set[str]] = {}
+        for node, report in self.reports:
+            nodes.setdefault(self._command(report), set()).add(node_name(node))
+        steps = (f"on {short_list(names)}: {command}" for command, names in sorted(nodes.items()))
+        return f"to admit all clients, run {'; '.join(steps)}"
+
+    def _firewalls(self) -> str:
+        return short_list({f"{report.firewall} on {node_name(node)}" for node, report in self.reports})
+
+    def _span(self, dash: str) -> str:
+        return f"{self.numbers[0]}{dash}{self.numbers[-1]}" if len(self.numbers) > 1 else str(self.numbers[0])
+
+    def _written(self, dash: str) -> str:
+        return f"{self._span(dash)}/{word(PortConfig.Protocol, self.protocol)}"
+
+    def _command(self, report: BypassedPorts) -> str:
+        protocol = word(PortConfig.Protocol, self.protocol)
+        if report.firewall == "ufw":
+            return f"ufw allow {shell_words(self._written(':'))}"
+        if report.firewall == "firewalld":
+            flags = [*([f"--zone={report.place}"] if report.place else []), f"--add-port={self.name}"]
+            return f"firewall-cmd {shell_words(*flags)} && firewall-cmd --permanent {shell_words(*flags)}"
+        if report.firewall == "iptables":
+            rule = "-I", "INPUT", "-p", protocol, "--dport", self._span(":"), "-j", "ACCEPT"
+            return shell_words(report.place or "iptables", *rule)
+        # A node of 0.10.0 reports no place.
+        chain = report.place or "inet filter input"
+        return shell_words("nft", f"insert rule {chain} {protocol} dport {self._span('-')} accept")
+
+
+def has_firewall(node: Node) -> bool:
+    description = node.description
+    is_denying = bool(description.closed_ports or description.bypassed_ports)
+    return is_denying and node.status.state != NodeState.NODE_STATE_DOWN
+
+
+def closed(ports: PortRange, nodes: Iterable[Node]) -> Iterator[DeniedPorts]:
+    """Yield the ports that firewalls close. All `nodes` publish `ports`.
+
+    A port with `allow` is not meant for all clients, so it counts only if the firewall admits none.
+    """
+    reports = ((node, one) for node in filter(has_firewall, nodes) for one in node.description.closed_ports)
+    return _denied(ports, ((node, one) for node, one in reports if not (ports.first.allow and one.admits_some)))
+
+
+def bypassing(ports: PortRange, nodes: Iterable[Node]) -> Iterator[DeniedPorts]:
+    """Like `closed`, for the ports that answer although firewalls deny them."""
+    reports = ((node, one) for node in filter(has_firewall, nodes) for one in node.description.bypassed_ports)
+    return _denied(ports, ((node, one) for node, one in reports if not one.container))
+
+
+def tcp_port(number: int) -> PortRange:
+    return PortRange(PortConfig(protocol=TCP, published_port=number))
+
+
+def _denied(ports: PortRange, reports: Iterable[tuple[Node, BypassedPorts]]) -> Iterator[DeniedPorts]:
+    published = ports.published
+    found: dict[range, list[tuple[Node, BypassedPorts]]] = {}
+    for node, report in reports:
+        numbers = range(max(report.first, published.start), min(report.last + 1, published.stop))
+        if numbers and _applies(report, ports.first):
+            found.setdefault(numbers, []).append((node, report))
+    return (DeniedPorts(ports.first.protocol, numbers, alike) for numbers, alike in found.items())
+
+
+def _applies(report: BypassedPorts, port: PortConfig) -> bool:
+    """A port on loopback or on another interface, such as a VPN's, is out of the evaluated clients' reach."""
+    addresses = ("", "0.0.0.0", *report.addresses)
+    return (
+        report.protocol == port.protocol and port.interface in ("", report.interface) and port.host_address in addresses
+    )

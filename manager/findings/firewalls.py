@@ -1,0 +1,62 @@
+"""Findings about the published ports, and the ports of the reverse proxy, that nodes' firewalls deny."""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+
+from flota.manager.allocator.ports import DYNAMIC_PORTS
+from flota.manager.store import Transaction
+from flota.model.networks.network_options import HOST
+from flota.model.networks.port_ranges import PortRange, port_ranges
+from flota.model.routes.reverse_proxy import PORTS
+from flota.specs.constraints import node_fits, placement_selects
+from flota.specs.findings import PORT_CLOSED, Finding
+from flota.specs.networks.firewalls import bypassing, closed, has_firewall, tcp_port
+from flota.specs.networks.port_conflicts import ingress_ports
+from flota.v1.objects_pb2 import Node, Service
+from flota.v1.specs_pb2 import ServiceSpec
+
+
+async def of_services(tx: Transaction, services: Sequence[Service]) -> list[Finding]:
+    """Check changed and unchanged services, because a firewall may have changed since their last deploy."""
+    nodes = list(filter(has_firewall, tx.nodes))
+    findings: list[Finding] = []
+    for service in services if nodes else ():
+        findings += (one.but(service=service.spec.annotations.name) for one in _of_ports(service, nodes))
+        await asyncio.sleep(0)
+    constraints = tx.cluster.spec.front_door_constraints if tx.cluster is not None else ()
+    proxies = [node for node in nodes if node_fits(constraints, node)]
+    return [*findings, *_of_proxy([service.spec for service in services], proxies)]
+
+
+def _of_ports(service: Service, nodes: Sequence[Node]) -> Iterator[Finding]:
+    spec = service.spec
+    if any(network.target == HOST for network in spec.task.networks):
+        return
+    # The allocated ports also have the numbers that the spec leaves open.
+    is_allocated = service.endpoint.spec.ports == spec.endpoint.ports
+    for ports in port_ranges(service.endpoint if is_allocated else spec.endpoint):
+        is_ingress = ingress_ports([ports.first])
+        publishing = nodes if is_ingress else [one for one in nodes if placement_selects(spec, one)]
+        for denied in closed(ports, publishing):
+            yield Finding(f"published {denied.closed_text}", remedy=denied.remedy, key="ports", code=PORT_CLOSED)
+        for denied in () if ports.first.allow else bypassing(ports, publishing):
+            yield Finding(f"published {denied.bypass_text}", remedy="flota status says how to end that", key="ports")
+        if is_ingress and not ports.published:
+            yield from _of_unnumbered(ports, publishing)
+
+
+def _of_unnumbered(ports: PortRange, nodes: Sequence[Node]) -> Iterator[Finding]:
+    pool = PortRange(ports.port(0), len(DYNAMIC_PORTS))
+    pool.first.published_port = DYNAMIC_PORTS.start
+    for denied in closed(pool, nodes):
+        if denied.numbers == DYNAMIC_PORTS:
+            text = f"port {ports.first.target_port} gets its published number from a range: {denied.closed_text}"
+            yield Finding(text, remedy="flota status prints the command that opens the chosen port", key="ports")
+
+
+def _of_proxy(specs: Sequence[ServiceSpec], proxies: Sequence[Node]) -> Iterator[Finding]:
+    routes = [route for spec in specs for route in spec.routes]
+    needed = PORTS[:1] if all(route.plain for route in routes) else PORTS
+    for number in needed if routes else ():
+        for denied in closed(tcp_port(number), proxies):
+            yield Finding(f"the reverse proxy's {denied.closed_text}", remedy=denied.remedy)

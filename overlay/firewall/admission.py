@@ -1,0 +1,233 @@
+"""Lets the node's own firewall decide about published ports, without reading its rules.
+
+    first packet ─► held back from NAT ─► all input chains ─► copy to lo ─► tc: back to its interface ─► NAT ─► forward
+
+The input chains see the first packet of an outside connection as if a program of the node had the port. If they accept
+it, it arrives a second time on the same interface, so forward rules also apply. Later packets follow its conntrack
+entry. The packet's stage is kept in `meta priority`, because programs such as wg-quick overwrite marks before NAT.
+
+Blocking: call it in the node's namespace.
+"""
+
+import re
+import socket
+import threading
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from flota.base.processes import blocking_programs
+from flota.overlay.addresses import UPLINK_PREFIX, version_of
+from flota.overlay.desired.published_ports import NodePorts, inner
+from flota.overlay.errors import KernelRefused
+from flota.overlay.kernel import libnftables
+
+_TABLE = "flota-admit"
+_HELD, _ADMITTED = "f107:1", "f107:2"
+_FAMILIES = {4: "ip", 6: "ip6"}
+_REMOVAL = "".join(f"table {one} {_TABLE} {{}}\ndelete table {one} {_TABLE}\n" for one in ("ip", "ip6", "netdev"))
+# A copy's mark is this number plus the index of its interface. It is also the handle of that interface's filter.
+_FIRST_MARK = 0xF1000000
+# The bit of a mark which says that the packet may be fragmented.
+_FRAGMENTABLE = 0x02000000
+_FILTERS = "dev lo egress pref 61703"
+# Classic BPF that compares the mark. The classifier u32 would need an option that some kernels lack.
+_HAS_MARK = "4,32 0 0 4294963220,21 0 1 {},6 0 0 4294967295,6 0 0 0"
+# The names that need no escapes in nft and tc.
+_PLAIN_NAME = re.compile(r"[\w.@+=-]+")
+_FILTER_LINES = r"handle (0x\w{8})\b.{0,200}\n.{0,80} to device (\S{1,15})\)"
+_TC_TIMEOUT = 20.0
+# `dup` sets "don't fragment", and the overlay's MTU is small. Linux 7 lets only an ingress chain clear that flag. The
+# chain is on `lo`, because a saved ruleset that names a missing device fails to load.
+_NOTE_FRAGMENTABLE = f"ip frag-off 0 ip length > 576 meta mark set meta mark | {_FRAGMENTABLE:#x}"
+_RESTORE_FRAGMENTABLE = f"""table netdev {_TABLE} {{
+    chain fragmentable {{
+        type filter hook ingress device "lo" priority 0; policy accept;
+        meta priority != {_ADMITTED} accept
+        meta mark & {_FRAGMENTABLE:#x} == 0 drop
+        ip frag-off 0x4000 ip frag-off set 0
+        meta mark set meta mark ^ {_FRAGMENTABLE:#x} fwd to "lo"
+    }}
+}}
+"""
+
+
+class Admission:
+    """Keeps the tables and tc's filters while the node has a firewall. Owned by NodeNamespace. Thread-safe.
+
+    If they cannot be set up, published ports bypass the firewall, because its allowed ports would be closed otherwise.
+    """
+
+    def __init__(self) -> None:
+        # Whether the node has flota's other rules.
+        self.is_wanted = False
+        # Whether the node has a firewall, but lacks the tables.
+        self.has_failed = False
+        # None until they are known. Until then, the tables of an earlier worker stay.
+        self._ports: NodePorts | None = None
+        self._has_input_chain = False
+        # The loaded tables, as they were written and as the kernel lists them.
+        self._rules = self._listing = ""
+        self._lock = threading.Lock()
+
+    def cover(self, ports: NodePorts) -> None:
+        """Let the firewall decide about exactly these ports. Raises like `repair`."""
+        with self._lock:
+            self._ports = ports
+        self.repair(rules=True)
+
+    def repair(self, *, rules: bool) -> None:
+        """Follow the node's interfaces; with `rules`, also the ruleset.
+
+        Raises KernelRefused or OSError, unless no port is affected.
+        """
+        with self._lock:
+            if not self.is_wanted or self._ports is None:
+                return
+            try:
+                self._apply(self._ports, reread=rules)
+            except (KernelRefused, OSError):
+                self.has_failed = not self._listing
+                if self._ports:
+                    raise
+            else:
+                self.has_failed = False
+
+    def end(self) -> None:
+        """Remove the tables and filters. Raises KernelRefused, OSError."""
+        with self._lock:
+            self.is_wanted = False
+            self._listing = _listed()
+            self._remove()
+
+    def _apply(self, ports: NodePorts, *, reread: bool) -> None:
+        if reread:
+            self._has_input_chain = any(_is_foreign_input(one.get("chain", {})) for one in libnftables.listed("chains"))
+            if (listing := _listed()) != self._listing:
+                self._rules, self._listing = "", listing
+        if not self._has_input_chain and not _has_legacy_table():
+            self._remove()
+            return
+        marks = _marks()
+        try:
+            _redirect(marks)
+        except (KernelRefused, OSError):
+            # The existing filters still work, so a failure of tc must not open a port.
+            if self._listing:
+                self._load(_tables(ports, marks))
+            raise
+        self._load(_tables(ports, marks))
+
+    def _load(self, rules: str) -> None:
+        if rules != self._rules:
+            libnftables.load(_REMOVAL + rules)
+            self._rules, self._listing = rules, _listed()
+
+    def _remove(self) -> None:
+        if self._listing:
+            libnftables.load(_REMOVAL)
+            self._rules = self._listing = ""
+            if _filters():
+                _tc(f"filter del {_FILTERS}")
+                if not _tc("filter show dev lo ingress", "filter show dev lo egress"):
+                    _tc("qdisc del dev lo clsact")
+
+
+def _tables(ports: NodePorts, marks: Mapping[str, int]) -> str:
+    """Return the tables for these ports. `marks` is by interface; first packets from any other are dropped."""
+    by_name = ", ".join(f'"{name}" : {mark:#x}' for name, mark in sorted(marks.items()))
+    text = _RESTORE_FRAGMENTABLE
+    for version, family in _FAMILIES.items():
+        hops, loopback = ("ip ttl", "127.0.0.1") if version == 4 else ("ip6 hoplimit", "::1")
+        # The test of the hop limit ends a loop, should another program reset the priority.
+        copy = f'{hops} > 1 meta priority set {_ADMITTED} dup to {loopback} device "lo"'
+        text += f"""table {family} {_TABLE} {{
+    chain hold {{ meta priority set {_HELD} dnat to {family} daddr; }}
+    chain before_nat {{
+        type nat hook prerouting priority -102; policy accept;
+        meta priority {_ADMITTED} accept
+        iifname "lo" accept
+        iifname "{UPLINK_PREFIX}*" accept
+        fib daddr type != local accept
+        {"; ".join(_selections(ports, version))}
+    }}
+    chain after_firewalls {{
+        type filter hook input priority 2147483646; policy accept;
+        meta priority != {_HELD} accept
+        meta mark set {_FIRST_MARK:#x}
+        {f"meta mark set iifname map {{ {by_name} }}" if marks else ""}
+        {_NOTE_FRAGMENTABLE if version == 4 else ""}
+        {copy}
+        drop
+    }}
+    chain copies {{
+        type filter hook prerouting priority -390; policy accept;
+        meta priority {_ADMITTED} meta mark set 0
+    }}
+}}
+"""
+    return text
+
+
+def _selections(ports: NodePorts, version: int) -> Iterator[str]:
+    """Yield the rules that select the ports. As in NAT, a port on one address comes first."""
+    spans: dict[tuple[str, str], list[str]] = {}
+    for first, length, ways in sorted(ports.runs(), key=lambda run: (-len(run[0]), run)):
+        if any(version_of(way.partition(" . ")[0]) == version for way in ways):
+            match, verdict = f"{first[0]} dport", "goto hold"
+            if len(first) == 3:
+                match = f"{_FAMILIES[version]} daddr {first[2]} {match}"
+                # A port that leads to its own address stays with a program of the node (vital_ports.py).
+                verdict = "accept" if ways == (inner(first[2], first[1]),) else verdict
+            spans.setdefault((match, verdict), []).append(f"{first[1]}-{first[1] + length - 1}")
+    return (f"{match} {{ {', '.join(listed)} }} {verdict}" for (match, verdict), listed in spans.items())
+
+
+def _marks() -> dict[str, int]:
+    """Return a mark for each interface on which clients' packets arrive. A bridge stands for its ports."""
+    return {
+        name: _FIRST_MARK + index
+        for index, name in socket.if_nameindex()
+        if name != "lo" and not name.startswith(UPLINK_PREFIX) and _PLAIN_NAME.fullmatch(name)
+        if not Path("/sys/class/net", name, "brport").exists()
+    }
+
+
+def _redirect(marks: Mapping[str, int]) -> None:
+    """Keep one filter for each interface, which puts the copies with its mark on that interface."""
+    existing = _filters()
+    commands = [f"filter del {_FILTERS} handle {mark:#x} bpf" for mark in existing.keys() - marks.values()]
+    for name, mark in marks.items():
+        if existing.get(mark) != name:
+            match = f'handle {mark:#x} bpf bytecode "{_HAS_MARK.format(mark)}"'
+            commands.append(f"filter replace {_FILTERS} {match} action mirred ingress redirect dev {name}")
+    if commands:
+        _tc("qdisc replace dev lo clsact", *commands)
+
+
+def _filters() -> dict[int, str]:
+    """Return the interface of each filter, by its mark."""
+    found = re.findall(_FILTER_LINES, _tc(f"filter show {_FILTERS}"))
+    return {int(handle, 16): name for handle, name in found}
+
+
+def _tc(*commands: str) -> str:
+    done = blocking_programs.run(["tc", "-batch", "-"], input="\n".join([*commands, ""]), timeout=_TC_TIMEOUT)
+    if done.code:
+        raise KernelRefused("tc", 0, " ".join(done.errors.split()))
+    return done.output
+
+
+def _is_foreign_input(chain: Mapping[str, str]) -> bool:
+    is_input = chain.get("hook") == "input" and chain["family"] in ("ip", "ip6", "inet")
+    return is_input and chain["type"] == "filter" and not chain["table"].startswith("flota")
+
+
+def _has_legacy_table() -> bool:
+    """Whether legacy iptables has a table with an input chain that can drop packets."""
+    files = (Path("/proc/thread-self/net", name) for name in ("ip_tables_names", "ip6_tables_names"))
+    return any({"filter", "mangle", "security"} & set(file.read_text().split()) for file in files if file.exists())
+
+
+def _listed() -> str:
+    tables = re.findall(rf"^table \w+ {_TABLE}$", libnftables.load("list tables"), re.MULTILINE)
+    return "".join(libnftables.load(f"list {table}") for table in tables)

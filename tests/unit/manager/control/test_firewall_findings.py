@@ -1,0 +1,56 @@
+"""What a change says of the ports that a node's firewall denies."""
+
+import pytest
+from google.protobuf.text_format import Parse
+
+from flota.v1.control_pb2 import CreateServiceRequest
+from flota.v1.objects_pb2 import Node
+from tests.unit.manager.control.specs import service_spec
+
+UFW = 'firewall: "ufw" first: 23 last: 65535'
+PORT = "endpoint { ports { published_port: 8080 target_port: 80 } }"
+
+
+async def warnings(cluster, description, spec):
+    await cluster.put(Parse(f'id: "edge" description {{ hostname: "edge" {description} }}', Node()))
+    asked = service_spec("web")
+    asked.MergeFrom(Parse(spec, type(asked)()))
+    answer = await cluster.control.CreateService(CreateServiceRequest(spec=asked), None)
+    return "\n".join(text for text in answer.warnings if "firewall" in text)
+
+
+@pytest.mark.parametrize(
+    ("report", "command"),
+    [
+        ('firewall: "ufw"', "ufw allow 8080/tcp"),
+        ('firewall: "iptables" place: "iptables-legacy"', "iptables-legacy -I INPUT -p tcp --dport 8080 -j ACCEPT"),
+        ('firewall: "nftables" place: "inet own in"', "nft 'insert rule inet own in tcp dport 8080 accept'"),
+        (
+            'firewall: "firewalld" place: "dmz"',
+            "firewall-cmd --zone=dmz --add-port=8080/tcp && firewall-cmd --permanent --zone=dmz --add-port=8080/tcp",
+        ),
+    ],
+)
+async def test_a_closed_port_comes_with_the_command_that_opens_it(cluster, report, command):
+    said = await warnings(cluster, f"closed_ports {{ {report} first: 1 last: 9000 }}", PORT)
+    assert said.startswith("published port 8080/tcp is closed by the firewall")
+    assert said.endswith(f"on edge: {command}")
+
+
+@pytest.mark.parametrize(
+    ("description", "spec", "expected"),
+    [
+        # An open port is never called closed.
+        ('closed_ports { firewall: "ufw" first: 1 last: 8079 }', PORT, ""),
+        (f"bypassed_ports {{ {UFW} }}", PORT, "8080/tcp bypasses the firewall (ufw on edge)"),
+        (f"closed_ports {{ {UFW} admits_some: true }}", PORT, "answers only the clients that the firewall names"),
+        # A port without a number, and the reverse proxy's ports, are closed too.
+        (f"closed_ports {{ {UFW} }}", "endpoint { ports { target_port: 80 } }", "30000-32767/tcp is closed"),
+        (f"closed_ports {{ {UFW} }}", 'routes { host: "a.test" port: 80 }', "on edge: ufw allow 443/tcp"),
+        ('closed_ports { firewall: "ufw" first: 81 last: 443 }', 'routes { host: "a.test" port: 80 plain: true }', ""),
+    ],
+)
+async def test_a_change_says_what_the_node_enforces(cluster, description, spec, expected):
+    said = await warnings(cluster, description, spec)
+    assert expected in said if expected else not said
+    assert ("closed" in said) == ("closed" in expected or "allow 443" in expected)

@@ -1,0 +1,86 @@
+"""The ports from before an upgrade bypass the nodes' firewalls for as long as their stack publishes them."""
+
+import asyncio
+from copy import deepcopy
+
+import pytest
+
+from flota.manager.controllers.firewall_exemptions import GRACE, ExemptionExpiry
+from flota.manager.migrations import migrate
+from flota.manager.store import LocalProposer, Store
+from flota.model.features import LEVEL, OLDEST_LEVEL
+from flota.specs.ownership import STACK
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from tests.simulation.scenes import on_virtual_time
+
+
+def service(name, *numbers, stack="", **spec):
+    annotations = {"name": name, "labels": {STACK: stack} if stack else {}}
+    endpoint = {"ports": [{"published_port": number} for number in numbers]}
+    return Service(id=name, spec={"annotations": annotations, "endpoint": endpoint} | spec)
+
+
+async def create(store, *objects):
+    await store.update(lambda tx: [tx.create(one) for one in objects])
+
+
+async def upgraded(*objects, level=OLDEST_LEVEL):
+    store = Store()
+    LocalProposer(store)
+    await create(store, Cluster(id="c", feature_level=level), *objects)
+    await migrate(store)
+    return store
+
+
+def exempt(store):
+    return [(one.owner, one.first, one.last) for one in store.cluster.firewall_exemptions.ports]
+
+
+async def test_the_first_new_leader_records_all_published_ports():
+    chosen = service("chosen", 0)
+    chosen.endpoint.ports.add(published_port=30000)
+    on_host = service("host", endpoint={"ports": [{"publish_mode": "PUBLISH_MODE_HOST"}]})
+    task = Task(
+        id="t", service_id="host", kind="KIND_REPLICA", status={"ports": {"ports": [{"published_port": 50000}]}}
+    )
+    routed = service("routed", routes=[{"host": "shop.test"}])
+    store = await upgraded(service("shop_web", 8080, 8081, stack="shop"), chosen, on_host, task, routed)
+    assert exempt(store) == [
+        ("", 80, 80), ("", 443, 443), ("chosen", 30000, 30000), ("host", 50000, 50000), ("shop", 8080, 8081)
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("level", "had_new_leader", "is_exempt"),
+    [
+        # A port that was published under a new leader obeys the firewall.
+        (OLDEST_LEVEL, True, False),
+        (LEVEL, False, False),
+        # One that was published after a downgrade does not.
+        (OLDEST_LEVEL, False, True),
+    ],
+)
+async def test_a_later_leader_records_ports_only_after_a_downgrade(level, had_new_leader, is_exempt):
+    store = await upgraded(level=level)
+    await create(store, service("db", 5432), Node(id="n", description={"has_firewall_exemptions": had_new_leader}))
+    await migrate(store)
+    assert exempt(store) == [("db", 5432, 5432)] * is_exempt
+
+
+@on_virtual_time
+async def test_an_exemption_ends_when_its_stack_has_given_up_the_port():
+    store = await upgraded(service("web", 80, 82, 84, 86, stack="shop"))
+    running = asyncio.create_task(ExemptionExpiry(store).run())
+
+    async def after(seconds):
+        await asyncio.sleep(seconds)
+        return [first for _, first, _ in exempt(store)]
+
+    changed = deepcopy(store.services.get("web"))
+    del changed.spec.endpoint.ports[1:]
+    await store.update(lambda tx: tx.update(changed))
+    assert await after(GRACE / 2) == [80, 82, 84, 86]
+    await create(store, service("renamed", 82, stack="shop"), service("db", 84, stack="other"))
+    assert await after(1) == [80, 82, 86]
+    assert await after(GRACE) == [80, 82]
+    running.cancel()
