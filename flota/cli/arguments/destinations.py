@@ -24,12 +24,14 @@ def check_replaceable(path: Path) -> None:
 
 
 @contextmanager
-def atomic_file(path: str, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """A file that is created only if the block succeeds. Raises CommandFailed."""
+def atomic_file(path: str) -> Iterator[BinaryIO]:
+    """A file with mode 600 that is created only if the block succeeds. Raises CommandFailed."""
     check_replaceable(Path(path))
     unfinished = Path(f"{path}.unfinished")
     try:
-        with open(unfinished, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        # An existing file would keep its mode.
+        unfinished.unlink(missing_ok=True)
+        with open(unfinished, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             yield file
             file.flush()
             os.fsync(file.fileno())

@@ -143,7 +143,7 @@ async def import_(
 async def save(session: Session, images: tuple[str, ...], path: str) -> None:
     """Write images to a tar that is both an OCI layout and readable by `docker load`.
 
-    Layers are saved byte for byte as they were pulled. FILE is created only when the archive is complete.
+    Layers are saved byte for byte as they were pulled. FILE is created with mode 600, once the archive is complete.
     """
     from flota.v1.local_pb2 import SaveImageRequest
 

@@ -136,7 +136,7 @@ async def export_volume(session: Session, request: ExportRequest, path: str, nod
     request.node_id = (await lookup.node(session, node)).id if node else ""
     written = DataProgress()
     with ExitStack() as stack:
-        output = sys.stdout.buffer if path == _STDIO else stack.enter_context(atomic_file(path, 0o600))
+        output = sys.stdout.buffer if path == _STDIO else stack.enter_context(atomic_file(path))
         progress = stack.enter_context(_progress("Exporting", quiet))
         async with aclosing(volume_data.export(session, request, local=is_local)) as parts:
             async for part in parts:

@@ -146,8 +146,9 @@ def test_push_tag_and_inspect(daemon: Daemon, images: list[Image], flota: Flota)
 
 def test_save_leaves_a_whole_file_or_none(daemon: Daemon, flota: Flota, tmp_path: Path) -> None:
     saved = tmp_path / "shop.tar"
+    (tmp_path / "shop.tar.unfinished").touch(0o644)
     assert flota("image", "save", "--output", str(saved), "shop/web:1.1").status == 0
-    assert saved.read_bytes() == b"first second"
+    assert (saved.read_bytes(), saved.stat().st_mode & 0o777) == (b"first second", 0o600)
     other = tmp_path / "other.tar"
     assert flota("image", "save", "-o", str(other), "nope").status == 1
     assert sorted(one.name for one in tmp_path.glob("*.tar*")) == ["shop.tar"]
