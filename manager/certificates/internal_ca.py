@@ -23,11 +23,6 @@ _LIFE = datetime.timedelta(days=90)
 _PEM = serialization.Encoding.PEM
 
 
-def is_internal(host: str, domains: Collection[str]) -> bool:
-    """Whether the host is one of these domains or a subdomain of one."""
-    return any(host == domain or host.endswith(f".{domain}") for domain in domains)
-
-
 @dataclass(frozen=True)
 class Authority:
     """A root and its key, PEM."""

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
-from flota.manager.certificates.internal_ca import is_internal
 from flota.manager.operations.reference_locks import Claims
 from flota.manager.operations.references import publishes
 from flota.manager.store import Transaction
@@ -27,6 +26,7 @@ from flota.manager.store.schema import KINDS
 from flota.manager.store.versions import secret_in_effect, secrets_for
 from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
+from flota.model.routes.certified_hosts import is_internal
 from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.auth.site_certificates import summary, wildcard_of

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
+from flota.model.routes.certified_hosts import is_internal, is_ordered
 from flota.model.routes.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.ownership import SHARED, STACK
@@ -25,7 +26,7 @@ from flota.specs.versions import (
 )
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
 from flota.v1.routes_pb2 import HttpRoute
-from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.specs_pb2 import AcmeConfig, ServiceSpec
 from flota.v1.types_pb2 import Annotations
 
 T = TypeVar("T")
@@ -107,6 +108,8 @@ class Catalog:
 
     def __init__(self) -> None:
         self.trusted_proxies: tuple[str, ...] = ()
+        self._acme = AcmeConfig()
+        self._internal_domains: tuple[str, ...] = ()
         # One set of stack names for each user whose rights are limited to certain stacks.
         self._teams: set[frozenset[str]] = set()
         self._labels: dict[str, _Definitions] = {}
@@ -134,11 +137,16 @@ class Catalog:
         return catalog
 
     def set_cluster(self, cluster: Cluster) -> bool:
-        """Update the trusted proxies and the users' stack limits."""
-        before = self.trusted_proxies, self._teams
+        """Update the trusted proxies, the sources of certificates and the users' stack limits."""
+        before = self.trusted_proxies, self._acme, self._internal_domains, self._teams
+        self._acme, self._internal_domains = cluster.spec.acme, tuple(cluster.spec.internal_domains)
         self.trusted_proxies = tuple(cluster.spec.trusted_proxies)
         self._teams = {frozenset(user.stacks) for user in cluster.users.values() if user.stacks}
-        return before != (self.trusted_proxies, self._teams)
+        return before != (self.trusted_proxies, self._acme, self._internal_domains, self._teams)
+
+    def gets_certificate(self, host: str) -> bool:
+        """Whether the swarm obtains a certificate for the host, which it may not have yet."""
+        return is_ordered(host, self._acme) or is_internal(host, self._internal_domains)
 
     def set_service(self, service: Service) -> bool:
         """Update the middlewares that a service's labels define. For a removed service, pass one with only the id."""

@@ -112,6 +112,9 @@ class _Resolver:
         try:
             if route.HasField("router"):
                 self._router()
+            elif (route.users or route.users_secret) and not route.plain and self._catalog.gets_certificate(route.host):
+                # Other routes are redirected only once their certificate has arrived.
+                result.steps.add(to_https=False)
             result.steps.extend(own_steps(route))
             if locate:
                 for index, step in enumerate(result.steps):

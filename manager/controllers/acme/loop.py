@@ -16,7 +16,7 @@ import structlog
 
 from flota.manager.ca.certificates import EARLIEST
 from flota.manager.certificates.certificate_info import Facts, read
-from flota.manager.certificates.internal_ca import Authority, is_internal
+from flota.manager.certificates.internal_ca import Authority
 from flota.manager.certificates.settings import Settings, settings_of
 from flota.manager.controllers.acme import client_process, records
 from flota.manager.controllers.acme.client_process import Refused
@@ -26,6 +26,7 @@ from flota.manager.operations import Operations
 from flota.manager.store import Transaction, WatchClosed
 from flota.manager.store.references import INDEX, SECRET
 from flota.manager.store.versions import secrets_for
+from flota.model.routes.certified_hosts import is_internal, is_ordered
 from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.site_certificates import ByHost, is_valid
@@ -146,8 +147,7 @@ class CertificateLoop:
         internal = [host for host in hosts if is_internal(host, domains)]
         if settings is None:
             return _View(now, cluster, None, authority, hosts, internal, [], certificates, {})
-        others = (host for host in hosts if not is_internal(host, domains))
-        public = [host for host in others if settings.dns_command or not host.startswith("*")]
+        public = [host for host in hosts if is_ordered(host, cluster.spec.acme) and not is_internal(host, domains)]
         failures = records.failures_of(cluster, settings.digest)
         return _View(now, cluster, settings, authority, hosts, internal, public, certificates, failures)
 

@@ -153,6 +153,7 @@ class ReverseProxies:
 
 
 def _is_simple(route: HttpRoute) -> bool:
-    """Whether the route passes HTTP requests to its own service, without a router or another service's consent."""
+    """Whether the route passes HTTP requests to its own service, without a router, a password or another service."""
     leads_elsewhere = route.redirect or route.rewrite or route.protocol > HttpRoute.PROTOCOL_H2C
-    return not (route.HasField("router") or route.auth or leads_elsewhere)
+    has_password = route.users or route.users_secret
+    return not (route.HasField("router") or route.auth or has_password or leads_elsewhere)

@@ -5,7 +5,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from flota.manager.certificates.certificate_info import read
-from flota.manager.certificates.internal_ca import Authority, is_internal
+from flota.manager.certificates.internal_ca import Authority
+from flota.model.routes.certified_hosts import is_internal
 
 NOW = datetime.now(UTC)
 
