@@ -19,6 +19,7 @@ from prometheus_client import REGISTRY
 
 from flota.base.background import TaskGroup, cancel, essential
 from flota.manager.access.audit import Audit
+from flota.manager.access.redaction import shown_to_caller
 from flota.manager.access.sessions import Sessions
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.access.users import Users
@@ -235,7 +236,7 @@ class Manager:
             pieces = _pieces_of(Path(config.restore_file))
             await asyncio.to_thread(self.store.restore, pieces, config.restore_index)
         trust = ClusterTrust(self.store, self._identity.root_pem)
-        local = local_server(Path(config.socket), self._router, self._audit.note)
+        local = local_server(Path(config.socket), self._router, self._audit.note, shown_to_caller)
         local_pb2_grpc.add_ManagerHereServicer_to_server(self._here, local)
         for_nodes = node_server(
             self._server_identity,
@@ -245,6 +246,7 @@ class Manager:
             self._unreachable_nodes.poll,
             self._audit.note,
             config.resolved_advertise_address,
+            shown_to_caller,
         )
         served = asyncio.get_running_loop().create_future()
         opening = asyncio.create_task(self._open_raft(served))

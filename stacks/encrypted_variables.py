@@ -21,7 +21,7 @@ from flota.stacks.versions import FROM_VARIABLE
 _MAX_NAME = 58
 # A key must not end with a dot and a number, which is the form of a version suffix.
 _VALID_KEY = re.compile(r"(?!.*\.\d+$)[\w.-]*[a-zA-Z0-9]", re.ASCII)
-_IN_A_COMMAND = "viewers can read this value of an encrypted file: give it to the service, whose variables the hook has"
+_IN_A_COMMAND = "this encrypted value cannot become a secret: give it to the service, whose variables the hook has"
 
 
 class Variable(NamedTuple):

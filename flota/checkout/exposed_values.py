@@ -5,19 +5,22 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
+from flota.stacks.hidden_values import hide_values
 from flota.stacks.model import Stack
+from flota.v1.stack_pb2 import StackSpec
 
 # A shorter value, such as a port or `true`, is in most specs by chance.
 _MIN_LENGTH = 6
 
 
 def exposed_values(stack: Stack, values: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each variable whose value is in a service or config. No warning quotes a value."""
+    """Yield a warning for each variable whose value viewers see in a service. No warning quotes a value."""
     searched = {name: value for name, value in values.items() if len(value) >= _MIN_LENGTH}
     if not searched:
         return
-    texts = {f"service {spec.annotations.name}": "\0".join(_strings(MessageToDict(spec))) for spec in stack.services}
-    texts |= {f"config {spec.annotations.name}": spec.data.decode(errors="replace") for spec in stack.configs}
+    shown = StackSpec(services=stack.services)
+    hide_values(shown, may_change=lambda stack: False)
+    texts = {f"service {spec.annotations.name}": "\0".join(_strings(MessageToDict(spec))) for spec in shown.services}
     for name, value in sorted(searched.items()):
         if places := [place for place, text in texts.items() if value in text]:
             yield (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 import shlex
 import signal
@@ -12,9 +13,12 @@ from typing import NamedTuple
 from flota.client.formatting import seconds_of
 from flota.client.summaries import display_name
 from flota.dashboard.charts import size
+from flota.dashboard.rights import Rights
 from flota.model.task_states import is_one_off, is_release
 from flota.specs.docker_api.values import word
+from flota.specs.passwords import MASK
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
+from flota.stacks.hidden_values import hide_values
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import Gate, RequestCounts
 from flota.v1.specs_pb2 import ServiceSpec
@@ -32,12 +36,15 @@ class Variable(NamedTuple):
     folded: bool
 
 
-def environment(spec: ServiceSpec) -> list[Variable]:
-    """Return the environment variables in the spec's order."""
-    return [
-        Variable(line.partition("=")[0], line.partition("=")[2], bool(_CONFIDENTIAL.search(line)))
-        for line in spec.task.container.env
-    ]
+def environment(spec: ServiceSpec, rights: Rights) -> list[Variable]:
+    """Return the variables of a spec that was read with root's rights, as the user may see them."""
+    shown = copy.deepcopy(spec)
+    hide_values(shown, rights.change)
+    variables = []
+    for line in shown.task.container.env:
+        name, _, value = line.partition("=")
+        variables.append(Variable(name, value, value != MASK and bool(_CONFIDENTIAL.search(line))))
+    return variables
 
 
 def command(spec: ServiceSpec) -> str:

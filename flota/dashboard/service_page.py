@@ -16,7 +16,7 @@ from flota.client.rollout import release_facts
 from flota.dashboard import service_details
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.charts import charts, replica_chart, request_charts
-from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
+from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
 from flota.dashboard.periods import period_of
 from flota.dashboard.polled_state import following
 from flota.dashboard.problems import problem_list
@@ -99,7 +99,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             "addresses": [(one, service_details.figures(figures.lately(found.id, one.place))) for one in addresses],
             "facts": facts(spec, {key: each.spec.annotations.name for key, each in tables.networks.items()}),
             "command": service_details.command(spec),
-            "environment": service_details.environment(spec),
+            "environment": service_details.environment(spec, browser_session_of(request).rights),
             "limits": service_details.limits(spec),
             "mounts": service_details.mounts(spec),
             "volumes": volumes,

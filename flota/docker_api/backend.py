@@ -95,6 +95,9 @@ class Backend:
         """Whether the user may see the command lines that users run in the container."""
         return True
 
+    async def check_logs(self, task: Task) -> None:
+        """Raise PermissionDenied unless the user may read the container's log."""
+
     async def hide_passwords(self, all_options: Iterable[MutableMapping[str, str]]) -> None:
         """Hide the passwords in these options of volumes or log drivers in place, unless the user is an admin."""
 

@@ -22,7 +22,6 @@ from flota.model.image_references import ImageReference
 from flota.model.networks.network_options import HOST, NONE, PREDEFINED
 from flota.model.task_states import task_name
 from flota.rpc.errors import InvalidArgument, NotFound
-from flota.specs.services.command_lines import without_command
 from flota.specs.services.task_names import BadTaskName, TaskResolver
 from flota.v1.containers_pb2 import (
     ContainerSizesRequest,
@@ -52,14 +51,9 @@ async def all_of(call: Call) -> list[Local]:
     others = await call.backend.containers.ListContainers(ListContainersRequest())
     removed = set(others.removed_tasks)
     tasks = (task for task in response.tasks if container.exists(task) and task.id not in removed)
-    return [_local(await _shown(call, task), None, known[task.id]) for task in tasks] + [
+    return [_local(task, None, known[task.id]) for task in tasks] + [
         _local(plain.task, plain, plain) for plain in others.containers
     ]
-
-
-async def _shown(call: Call, task: Task) -> Task:
-    is_hidden = task.HasField("one_off") and not await call.backend.may_read_commands(task)
-    return without_command(task) if is_hidden else task
 
 
 async def plain_ones(call: Call) -> list[Local]:

@@ -10,30 +10,35 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
 
 import grpc.aio
 from aiohttp import web
+from google.protobuf.message import Message
 
 from flota.docker_api.backend import Backend
 from flota.model.ids import new_id
+from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU, Identity, Shown
-from flota.rpc.auth.rights import RECORDED
+from flota.rpc.auth.rights import RECORDED, check_logs
 from flota.rpc.channels import local_channel, own_manager_channel
+from flota.rpc.contract import methods
 from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.rpc.forward import on_behalf_of
 from flota.specs import passwords
 from flota.specs.ownership import STACK
+from flota.stacks.hidden_values import HOLDERS, hide_values
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.containers_pb2 import CreateContainerRequest
 from flota.v1.local_pb2 import InfoRequest
 from flota.v1.objects_pb2 import Task
-from flota.v1.users_pb2 import GetCallerRequest, HoldRightRequest, User, UserRole
+from flota.v1.users_pb2 import GetCallerRequest, HoldRightRequest, UserRole
 from flota.v1.users_pb2_grpc import UsersStub
 
 # Seconds that a user's stream may continue while no manager can confirm the user's permission. An election takes about
@@ -109,6 +114,7 @@ class PersonBackend(Backend):
         super().__init__(own.host, here, on_behalf_of(caller, manager))
         self._own = own
         self._users = UsersStub(self.cluster)
+        self._known: Caller | None = None
         # A reference count: one for the request, and one for each of its background tasks.
         self._references = 1
 
@@ -117,22 +123,28 @@ class PersonBackend(Backend):
         (await self._hold_right(path, name)).cancel()
 
     async def may_read_commands(self, task: Task) -> bool:
-        """True for an admin, and for an operator of the task's stack. False while no manager answers."""
-        user = await self._user()
-        has_stack = not user.stacks or task.service_annotations.labels.get(STACK) in user.stacks
-        return user.role >= UserRole.USER_ROLE_OPERATOR and has_stack
+        return _may_change(await self._rights(), task.service_annotations.labels.get(STACK, ""))
+
+    async def check_logs(self, task: Task) -> None:
+        stack = task.service_annotations.labels.get(STACK, "")
+        check_logs(await self._rights(), stack, f"the container {task_name(task)}")
 
     async def hide_passwords(self, all_options: Iterable[passwords.Options]) -> None:
         confidential = list(filter(passwords.has_password, all_options))
-        if confidential and (await self._user()).role < UserRole.USER_ROLE_ADMIN:
+        if confidential and (await self._rights()).user_role < UserRole.USER_ROLE_ADMIN:
             passwords.hide(confidential)
 
-    async def _user(self) -> User:
-        """Return the user, who has no role while no manager answers."""
-        try:
-            return (await self._users.GetCaller(GetCallerRequest(), timeout=_TIMEOUT)).user
-        except grpc.aio.AioRpcError:
-            return User()
+    async def shown(self, response: Message) -> Message:
+        """Return a response of this machine's daemon without the values of stacks that the user may not change."""
+        hide_values(response, partial(_may_change, await self._rights()))
+        return response
+
+    async def _rights(self) -> Caller:
+        """Return the user's rights. One answer lasts for the request, whose streams end if the rights are reduced."""
+        if self._known is None:
+            user = (await self._users.GetCaller(GetCallerRequest(), timeout=_TIMEOUT)).user
+            self._known = Caller(Kind.CALLER_USER, user=user.name, user_role=user.role, stacks=frozenset(user.stacks))
+        return self._known
 
     async def _hold_right(self, path: str, name: str, id: str = "", error: str = "") -> Any:
         """Open a stream that the manager keeps open while the user may call `path`. Raises AioRpcError."""
@@ -143,7 +155,7 @@ class PersonBackend(Backend):
 
     async def call(self, begin: Callable[[Any, Any], Any], details: Any, request: Any) -> Any:
         """Authorize and make a call to the local daemon. Used by the interceptors below."""
-        path = details.method.decode() if isinstance(details.method, bytes) else details.method
+        path = _path_of(details)
         first = request
         if path in NAMED_BY_START:
             first = await anext(request)
@@ -213,6 +225,18 @@ class PersonBackend(Backend):
             await self.channel.close()
 
 
+def _may_change(user: Caller, stack: str) -> bool:
+    return user.user_role >= UserRole.USER_ROLE_OPERATOR and (not user.stacks or stack in user.stacks)
+
+
+def _path_of(details: Any) -> str:
+    return details.method.decode() if isinstance(details.method, bytes) else str(details.method)
+
+
+def _has_values(details: Any) -> bool:
+    return HOLDERS.occurs_in(methods()[_path_of(details)].response)
+
+
 async def _is_revoked(right: Any) -> bool:
     """Wait for the permission stream to close. Return True if the permission was revoked, False on a disconnect."""
     try:
@@ -276,12 +300,14 @@ class _Interceptor:
 
 class _UnaryUnary(_Interceptor, grpc.aio.UnaryUnaryClientInterceptor):
     async def intercept_unary_unary(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
-        return await self._backend.call(continuation, client_call_details, request)
+        call = await self._backend.call(continuation, client_call_details, request)
+        return await self._backend.shown(await call) if _has_values(client_call_details) else call
 
 
 class _UnaryStream(_Interceptor, grpc.aio.UnaryStreamClientInterceptor):
     async def intercept_unary_stream(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
-        return await self._backend.call(continuation, client_call_details, request)
+        call = await self._backend.call(continuation, client_call_details, request)
+        return (await self._backend.shown(each) async for each in call) if _has_values(client_call_details) else call
 
 
 class _StreamUnary(_Interceptor, grpc.aio.StreamUnaryClientInterceptor):

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
 
+from google.protobuf.descriptor import Descriptor
+
 from flota.v1.auth_pb2 import Authorization, Route, authorization
 
 # The files of proto/flota/v1 that have services.
@@ -30,6 +32,7 @@ class Method:
     to_leader: bool
     client_streams: bool
     server_streams: bool
+    response: Descriptor
 
     @property
     def service(self) -> str:
@@ -57,6 +60,7 @@ def methods() -> dict[str, Method]:
                     to_leader=rule.route == Route.ROUTE_LEADER,
                     client_streams=method.client_streaming,
                     server_streams=method.server_streaming,
+                    response=method.output_type,
                 )
     return found
 

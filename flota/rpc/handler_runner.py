@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from string import printable
@@ -18,7 +18,7 @@ from urllib.parse import quote
 import grpc
 import grpc.aio
 import structlog
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from flota.model.error_reasons import Reason
 from flota.model.error_texts import shortened
@@ -60,19 +60,34 @@ _LARGE_CALLS = ("/flota.v1.Control/PlanStack", "/flota.v1.Control/ApplyStack")
 # Called when a call begins. Returns a function that is called at the call's end with the error text, or "".
 Audit = Callable[[Method, Caller, object], Callable[[str], None]]
 Check = Callable[[Method, Any, dict[str, Any]], Caller]
+# Returns a response without what the current caller may not read.
+Redact = Callable[[Any], Awaitable[Any]]
 
 
 @dataclass(frozen=True)
-class Encoded:
-    """A response that the handler has already serialized, such as a long list that it encoded in parts."""
+class InParts:
+    """A long list as several responses, between which the event loop runs. The client receives them as one."""
 
-    data: bytes
+    parts: Iterable[Message]
 
 
 def encode(handler: Any, answer: Any) -> bytes:
-    """Serialize a handler's response."""
-    data: bytes = answer.data if isinstance(answer, Encoded) else handler.response_serializer(answer)
+    """Serialize a handler's response, unless that is done."""
+    data: bytes = answer if isinstance(answer, bytes) else handler.response_serializer(answer)
     return data
+
+
+async def _for_caller(method: Method, answer: Any, redact: Redact | None) -> Any:
+    """Return the handler's response as it is sent."""
+    if isinstance(answer, InParts):
+        encoded = []
+        for part in answer.parts:
+            encoded.append((await _for_caller(method, part, redact)).SerializeToString())
+            await asyncio.sleep(0)
+        # Concatenated encodings parse as one list: protobuf.dev/programming-guides/encoding/#last-one-wins
+        return b"".join(encoded)
+    # The methods of workers carry what their tasks need. No user may call them.
+    return answer if redact is None or Kind.CALLER_WORKER in method.callers else await redact(answer)
 
 
 class _Record:
@@ -127,11 +142,12 @@ def guarded(
     check: Check,
     metadata: dict[str, Any],
     audit: Audit | None,
+    redact: Redact | None,
     *,
     stale: str = "",
     retried: bool = False,
 ) -> Handler:
-    """Wrap `handler` with authentication, a request id, logging and error statuses.
+    """Wrap `handler` with authentication, a request id, logging, redaction and error statuses.
 
     `stale` is why the response may be out of date. With `retried`, TurnedAway and Undecided are raised for the caller
     to retry, and so is NoLeader for a read that must not be stale.
@@ -187,7 +203,7 @@ def guarded(
             enter(context)
             record = _Record(audit, method)
             try:
-                result = await behaviour(await begin(request, record), context)
+                result = await _for_caller(method, await behaviour(await begin(request, record), context), redact)
             except Exception as error:
                 record.end(error)
                 raise
@@ -219,7 +235,7 @@ def guarded(
                     timer = asyncio.get_running_loop().call_later(_STREAM_RESULT_TIMEOUT, record.end)
                 async for message in behaviour(given, context):
                     record.end()
-                    yield message
+                    yield await _for_caller(method, message, redact)
             except Exception as error:
                 record.end(error)
                 raise

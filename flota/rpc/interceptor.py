@@ -32,7 +32,7 @@ from flota.rpc.forward import (
     forwarding_handler,
     rpc_handler,
 )
-from flota.rpc.handler_runner import Audit, Check, encode, guarded
+from flota.rpc.handler_runner import Audit, Check, Redact, encode, guarded
 from flota.rpc.idempotency import IDEMPOTENCY_KEY
 from flota.rpc.open_streams import Calling, OpenStreams
 from flota.rpc.rate_limits import Rates
@@ -70,10 +70,12 @@ class Interceptor(grpc.aio.ServerInterceptor):
         watch: Callable[[str, str], None] | None = None,
         audit: Audit | None = None,
         own_node: tuple[str, str] | None = None,
+        redact: Redact | None = None,
     ) -> None:
         """`own_node` is this node's id and advertised IP address, which stands for loopback in the node's own calls."""
         self._own_node = own_node
         self._audit = audit
+        self._redact = redact
         self._authenticate = authenticate
         self._router = router
         self._streams = OpenStreams(self._now, watch=watch)
@@ -116,7 +118,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         stale: str = "",
         retried: bool = False,
     ) -> Handler:
-        return guarded(method, handler, check, metadata, self._audit, stale=stale, retried=retried)
+        return guarded(method, handler, check, metadata, self._audit, self._redact, stale=stale, retried=retried)
 
     def _revocable(self, method: Method, handler: Handler, metadata: dict[str, Any]) -> Handler:
         """Wrap a remote stream's handler so that the stream ends when its caller loses the permission."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flota.base.timer_alignment import aligned
-from flota.rpc.auth.rights import INTO_TASKS, check_call, check_rights_kept
+from flota.rpc.auth.rights import check_call, check_rights_kept
 from flota.rpc.errors import FlotaError, PermissionDenied
 from flota.rpc.forward import kind_of, rpc_handler
 from flota.rpc.trailers import trailers_of
@@ -50,7 +50,7 @@ class _Stream:
     task: asyncio.Task[Any]
     # gRPC's name for the peer.
     peer: str
-    # For an exec, attach or forward stream: the caller's identity when the stream began.
+    # For a user: the rights when the stream began. Its handler and the redaction of its messages still apply these.
     began_as: Caller | None = None
     refusal: FlotaError | None = None
     # True while gRPC sends a message. Cancelling the handler then would leave the client waiting forever.
@@ -133,7 +133,7 @@ class OpenStreams:
         stream = _Stream(method, task, context.peer())
         try:
             calling = authenticate(context)
-            if method.path in INTO_TASKS:
+            if (calling.named or calling.peer).user:
                 stream.began_as = self._identify(calling)
         except FlotaError:
             # The handler will refuse the call itself.

@@ -22,7 +22,7 @@ from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES, PING_INTERVAL
 from flota.rpc.grpc_workarounds.accepting import AcceptingServer
 from flota.rpc.grpc_workarounds.certificate_fetcher import CertificateFetcher, ServerKeys
-from flota.rpc.handler_runner import LARGEST_TAKEN, Audit
+from flota.rpc.handler_runner import LARGEST_TAKEN, Audit, Redact
 from flota.rpc.interceptor import Interceptor, Router
 
 _OPTIONS: list[tuple[str, int]] = [
@@ -60,11 +60,13 @@ class _LateAuthenticator:
         return CertificateAuthenticator(self._trust)
 
 
-def local_server(path: Path, router: Router | None = None, audit: Audit | None = None) -> grpc.aio.Server:
+def local_server(
+    path: Path, router: Router | None = None, audit: Audit | None = None, redact: Redact | None = None
+) -> grpc.aio.Server:
     """A server on a unix socket that only root may use; add servicers, then start it. Replaces a stale socket."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.unlink(missing_ok=True)
-    server = grpc.aio.server(interceptors=[Interceptor(None, router, audit=audit)], options=_OPTIONS)
+    server = grpc.aio.server(interceptors=[Interceptor(None, router, audit=audit, redact=redact)], options=_OPTIONS)
     with root_only():
         bound = server.add_insecure_port(f"unix://{path}")
     if bound == 0:
@@ -80,12 +82,13 @@ def node_server(
     watch: Callable[[str, str], None] | None = None,
     audit: Audit | None = None,
     advertised: str = "",
+    redact: Redact | None = None,
 ) -> grpc.aio.Server:
     """Create a mutual TLS server for other nodes on `listen` (host:port). The caller adds servicers and starts it.
 
     `trust` is evaluated at every handshake and every call, so that token rotations and node removals apply at once.
-    `audit` is called for mutating calls. For `watch`, see OpenStreams. Raises OSError if the address cannot be bound.
-    This node's own calls over loopback count as coming from `advertised` (host:port).
+    `audit` is called for mutating calls, and `redact` for each response. For `watch`, see OpenStreams. This node's own
+    calls over loopback count as coming from `advertised` (host:port). Raises OSError if the address cannot be bound.
     """
 
     def read_keys() -> ServerKeys:
@@ -103,7 +106,7 @@ def node_server(
     )
     own_address = node_address(advertised.rpartition(":")[0].strip("[]"))
     own_node = (identity.node_id, own_address) if own_address else None
-    interceptor = Interceptor(_LateAuthenticator(trust), router, watch, audit, own_node)
+    interceptor = Interceptor(_LateAuthenticator(trust), router, watch, audit, own_node, redact)
     # The type stubs describe gRPC's public Server class, not the private one that AcceptingServer extends.
     server: grpc.aio.Server = AcceptingServer([interceptor], _NODE_OPTIONS)  # type: ignore[assignment]
     try:

@@ -1,47 +1,55 @@
-"""Redacts objects before they leave the managers: secret data, cluster keys and registry credentials are removed.
+"""Redacts every response of the managers to a client. The RPC servers call `shown_to_caller`; handlers hide nothing.
 
-Passwords in the options of volumes and log drivers are hidden from callers who may not set them.
-Objects that hold nothing confidential are returned as they are, without a copy.
+Nobody gets secret data, cluster keys or registry credentials. Passwords in the options of volumes and log drivers are
+hidden from callers who may not set them, and a stack's values from those who may not change it (hidden_values.py).
+Each rule belongs to a type of message, and applies wherever a response contains that type.
 """
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import Callable
 from copy import deepcopy
+from functools import partial
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
 
 from flota.manager.access.permissions import is_admin, may_change, may_read_secret, stack_of
 from flota.manager.access.privileged_settings import has_own_host_access
 from flota.manager.store import Transaction
-from flota.manager.store.schema import StoreObject
+from flota.model.message_parts import PartFinder
 from flota.rpc.auth.callers import Caller, current_caller
+from flota.rpc.auth.rights import may_read_logs
 from flota.specs import passwords
 from flota.specs.ownership import FINGERPRINT
-from flota.specs.services.command_lines import without_command
+from flota.stacks.hidden_values import HOLDERS, hide_values
 from flota.stacks.records import from_config, pack, unpack
 from flota.stacks.source import with_passwords_hidden
 from flota.v1.backups_pb2 import BackupSnapshot
-from flota.v1.objects_pb2 import Cluster, Config, Node, Secret, Service, ServiceHistory, Task
-from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
+from flota.v1.following_pb2 import FollowedStack
+from flota.v1.objects_pb2 import Cluster, Config, Secret, Service, Task
+from flota.v1.specs_pb2 import SecretSpec, ServiceSpec, TaskSpec
 from flota.v1.stack_pb2 import StoredRevision
 from flota.v1.types_pb2 import Volume
 from flota.v1.users_pb2 import User
 
+M = TypeVar("M", bound=Message)
 
-def shown(obj: StoreObject) -> StoreObject:
-    """Return the object without its confidential fields."""
-    if isinstance(obj, Task):
-        return shown_task(obj)
-    if isinstance(obj, Service):
-        return shown_service(obj)
-    if isinstance(obj, Secret):
-        return shown_secret(obj)
-    if isinstance(obj, ServiceHistory):
-        return shown_history(obj)
-    if isinstance(obj, Cluster):
-        return shown_cluster(obj)
-    if isinstance(obj, Node):
-        return shown_node(obj)
-    if isinstance(obj, Config):
-        return shown_config(obj)
-    return obj
+
+async def shown_to_caller(response: M) -> M:
+    """Like `shown`. It uses a thread for other callers than admins, for whom it unpacks revisions."""
+    if not (_REDACTED.occurs_in(response.DESCRIPTOR) or HOLDERS.occurs_in(response.DESCRIPTOR)):
+        return response
+    return shown(response) if is_admin(current_caller()) else await asyncio.to_thread(shown, response)
+
+
+def shown(message: M) -> M:
+    """Return a copy of the message without what the current caller may not read."""
+    caller, copy = current_caller(), deepcopy(message)
+    for part in _REDACTED.parts(copy):
+        _RULES[type(part)](caller, part)
+    if not is_admin(caller):
+        hide_values(copy, partial(may_change, caller))
+    return copy
 
 
 def confidential_options(caller: Caller, stack: str, task: TaskSpec) -> list[passwords.Options]:
@@ -59,7 +67,7 @@ def would_reveal(tx: Transaction, caller: Caller, spec: ServiceSpec, stored: Ser
         return False
     unknown = _collector_passwords(stored.task)
     for service in tx.services.by("stack", stack):
-        for other in _specs_of(service):
+        for other in (service.spec, service.previous_spec, service.schedule_status.active_spec):
             if not confidential_options(caller, stack, other.task):
                 unknown -= _collector_passwords(other.task)
     return bool(unknown)
@@ -69,147 +77,108 @@ def _collector_passwords(task: TaskSpec) -> set[str]:
     return {password for option in task.log_driver.options.items() for password in passwords.passwords_in(*option)}
 
 
-def _options_of_specs(specs: Iterable[ServiceSpec]) -> list[passwords.Options]:
-    caller = current_caller()
-    return [
-        options for spec in specs for options in confidential_options(caller, stack_of(spec.annotations), spec.task)
-    ]
+def _redact_spec(caller: Caller, spec: ServiceSpec) -> None:
+    _drop_login(spec.task)
+    passwords.hide(confidential_options(caller, stack_of(spec.annotations), spec.task))
 
 
-def _options_of_task(task: Task) -> list[passwords.Options]:
-    caller = current_caller()
+def _redact_task(caller: Caller, task: Task) -> None:
+    _drop_login(task.spec)
+    if is_admin(caller):
+        return
     found = confidential_options(caller, stack_of(task.service_annotations), task.spec)
     # The task has a copy of its spec's log driver, or else of the swarm's.
-    is_confidential = found or not (task.spec.HasField("log_driver") or is_admin(caller))
-    if is_confidential and passwords.has_password(task.log_driver.options):
+    if (found or not task.spec.HasField("log_driver")) and passwords.has_password(task.log_driver.options):
         found.append(task.log_driver.options)
-    return found
+    passwords.hide(found)
 
 
-def hide_in_specs(specs: Iterable[ServiceSpec]) -> None:
-    """Hide the passwords that the caller may not set, in place."""
-    passwords.hide(_options_of_specs(specs))
+def _drop_login(task: TaskSpec) -> None:
+    if task.container.registry_auth:
+        task.container.registry_auth = ""
 
 
-def hide_in_volumes(volumes: Iterable[Volume | BackupSnapshot]) -> None:
-    """Hide the passwords in place, unless the caller is an admin."""
-    if not is_admin(current_caller()):
-        passwords.hide(volume.options for volume in volumes if volume.options)
-
-
-def may_read_commands(task: Task) -> bool:
-    """Whether the caller may see the command lines that users run in the task."""
-    return may_change(current_caller(), stack_of(task.service_annotations))
-
-
-def shown_task(task: Task) -> Task:
-    """Return the task without registry credentials, and without a command line that the caller may not see."""
-    if task.HasField("one_off") and not may_read_commands(task):
-        task = without_command(task)
-    if not task.spec.container.registry_auth and not _options_of_task(task):
-        return task
-    copy = Task()
-    copy.CopyFrom(task)
-    copy.spec.container.registry_auth = ""
-    passwords.hide(_options_of_task(copy))
-    return copy
-
-
-def shown_service(service: Service) -> Service:
-    """Return the service without registry credentials and without the serial number of its owner's certificate."""
-    serial = service.followed_image.owner.serial or service.schedule_status.owner.serial
-    has_login = any(spec.task.container.registry_auth for spec in _specs_of(service))
-    if not serial and not has_login and not _options_of_specs(_specs_of(service)):
-        return service
-    copy = Service()
-    copy.CopyFrom(service)
-    for owner in (copy.followed_image.owner, copy.schedule_status.owner):
+def _redact_service(caller: Caller, service: Service) -> None:
+    for owner in (service.followed_image.owner, service.schedule_status.owner):
         if owner.serial:
             owner.serial = ""
-    for spec in _specs_of(copy):
-        if spec.task.container.registry_auth:
-            spec.task.container.registry_auth = ""
-    hide_in_specs(_specs_of(copy))
-    return copy
 
 
-def _specs_of(service: Service) -> tuple[ServiceSpec, ...]:
-    return service.spec, service.previous_spec, service.schedule_status.active_spec
+def _redact_revision(caller: Caller, stored: StoredRevision) -> None:
+    """Hide the passwords that the caller may not set, in the revision's specs and source. Slow."""
+    if is_admin(caller) or (revision := unpack(stored.content)) is None:
+        return
+    found = []
+    for spec in revision.services:
+        found += confidential_options(caller, stack_of(spec.annotations), spec.task)
+    confidential = [dict(options) for options in found]
+    if found:
+        passwords.hide(found)
+        stored.content = pack(revision)
+    if stored.compose.text:
+        stored.compose.text = with_passwords_hidden(stored.compose.text, revision.services, confidential)
 
 
-def shown_history(history: ServiceHistory) -> ServiceHistory:
-    """Return the history without registry credentials."""
-    copy = ServiceHistory()
-    copy.CopyFrom(history)
-    for revision in copy.revisions:
-        revision.spec.task.container.registry_auth = ""
-    hide_in_specs(revision.spec for revision in copy.revisions)
-    return copy
+def _redact_config(caller: Caller, config: Config) -> None:
+    if (stored := from_config(config)) is not None:
+        _redact_revision(caller, stored)
+        config.spec.data = stored.content
 
 
-def shown_revision(stored: StoredRevision) -> StoredRevision:
-    """Return a stack's revision without the passwords that the caller may not set, in its specs and source. Slow."""
-    if is_admin(current_caller()) or (revision := unpack(stored.content)) is None:
-        return stored
-    copy = deepcopy(stored)
-    confidential = [dict(options) for options in _options_of_specs(revision.services)]
-    if confidential:
-        hide_in_specs(revision.services)
-        copy.content = pack(revision)
-    if copy.compose.text:
-        copy.compose.text = with_passwords_hidden(copy.compose.text, revision.services, confidential)
-    return copy
+def _redact_followed(caller: Caller, stack: FollowedStack) -> None:
+    stack.owner.serial = ""
+    stack.ClearField("replaced_variables")
+    # The digests are computed from secrets too.
+    stack.status.ClearField("content")
+    stack.status.ClearField("built")
+    if stack.status.HasField("run"):
+        stack.status.run.ClearField("built")
+    if not may_read_logs(caller, stack.name):
+        stack.status.ClearField("build_output")
 
 
-def shown_config(config: Config) -> Config:
-    """Return the config. If it holds a stack's revision, hide the passwords in it, which is slow."""
-    if (stored := from_config(config)) is None:
-        return config
-    copy = deepcopy(config)
-    copy.spec.data = shown_revision(stored).content
-    return copy
+def _redact_volume(caller: Caller, volume: Volume | BackupSnapshot) -> None:
+    if volume.options and not is_admin(caller):
+        passwords.hide([volume.options])
 
 
-def shown_node(node: Node) -> Node:
-    """Return the node without the passwords of its volumes, unless the caller is an admin."""
-    if is_admin(current_caller()) or not any(passwords.has_password(each.options) for each in node.description.volumes):
-        return node
-    copy = deepcopy(node)
-    hide_in_volumes(copy.description.volumes)
-    return copy
+def _redact_secret(caller: Caller, secret: Secret) -> None:
+    """Remove the secret's data. Its hash is kept only if the caller could read the data by mounting it."""
+    spec = SecretSpec(annotations=secret.spec.annotations, template_driver=secret.spec.template_driver)
+    if FINGERPRINT in spec.annotations.labels and not may_read_secret(caller, secret):
+        del spec.annotations.labels[FINGERPRINT]
+    secret.CopyFrom(Secret(id=secret.id, meta=secret.meta, is_adopted=secret.is_adopted, spec=spec))
 
 
-def shown_secret(secret: Secret) -> Secret:
-    """Return the secret without its data. Its hash is kept only if the caller could read the data by mounting it."""
-    copy = Secret(id=secret.id, meta=secret.meta, is_adopted=secret.is_adopted)
-    copy.spec.annotations.CopyFrom(secret.spec.annotations)
-    if FINGERPRINT in secret.spec.annotations.labels and not may_read_secret(current_caller(), secret):
-        del copy.spec.annotations.labels[FINGERPRINT]
-    copy.spec.template_driver = secret.spec.template_driver
-    return copy
+def _redact_cluster(caller: Caller, cluster: Cluster) -> None:
+    cluster.root_ca.private_key = b""
+    if cluster.root_ca.HasField("rotation"):
+        cluster.root_ca.rotation.private_key = b""
+    cluster.root_ca.ClearField("join_tokens")
+    cluster.unlock_key = b""
+    cluster.ClearField("sessions")
+    if cluster.spec.dashboard.sign_on.client_secret:
+        cluster.spec.dashboard.sign_on.client_secret = ""
+    if cluster.spec.default_log_driver.options and not is_admin(caller):
+        passwords.hide([cluster.spec.default_log_driver.options])
 
 
-def shown_cluster(cluster: Cluster) -> Cluster:
-    """Return the cluster without root keys, join tokens, unlock key, dashboard sessions and sign-on secret."""
-    copy = Cluster()
-    copy.CopyFrom(cluster)
-    copy.root_ca.private_key = b""
-    if copy.root_ca.HasField("rotation"):
-        copy.root_ca.rotation.private_key = b""
-    copy.root_ca.ClearField("join_tokens")
-    copy.unlock_key = b""
-    for user in copy.users.values():
-        hide_invitation(user)
-    copy.ClearField("sessions")
-    if copy.spec.dashboard.sign_on.client_secret:
-        copy.spec.dashboard.sign_on.client_secret = ""
-    if copy.spec.default_log_driver.options and not is_admin(current_caller()):
-        passwords.hide([copy.spec.default_log_driver.options])
-    hide_in_volumes(recovered.volume for recovered in copy.recovery.volumes)
-    return copy
-
-
-def hide_invitation(user: User) -> None:
-    """Clear everything in the user's invitation except its expiry."""
+def _redact_user(caller: Caller, user: User) -> None:
     if user.HasField("invitation"):
         user.invitation.secret_hash = user.invitation.authority = b""
+
+
+_RULES: dict[type[Message], Callable[[Caller, Any], None]] = {
+    ServiceSpec: _redact_spec,
+    Task: _redact_task,
+    Service: _redact_service,
+    StoredRevision: _redact_revision,
+    Config: _redact_config,
+    FollowedStack: _redact_followed,
+    Volume: _redact_volume,
+    BackupSnapshot: _redact_volume,
+    Secret: _redact_secret,
+    Cluster: _redact_cluster,
+    User: _redact_user,
+}
+_REDACTED = PartFinder(_RULES)

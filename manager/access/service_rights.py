@@ -19,6 +19,7 @@ from flota.manager.access.permissions import (
 )
 from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
+from flota.model.networks.network_options import DEFAULT_NETWORK
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import PermissionDenied
 from flota.v1.objects_pb2 import Config, Network, Secret
@@ -68,9 +69,14 @@ def _check_references(tx: Transaction, caller: Caller, spec: ServiceSpec, before
     kept = {obj.id for _, obj in _references(tx, before)} if before is not None else set()
     for word, obj in _references(tx, spec):
         annotations = obj.spec.annotations
-        # Any user may use a network that belongs to no stack, such as the default network.
+        if obj.id in kept:
+            continue
+        if (word, annotations.name) == ("network", DEFAULT_NETWORK):
+            advice = " (name no network to get the stack's own, or ask an admin to attach the service)"
+            raise not_own(caller, f"the network {DEFAULT_NETWORK}", "", advice)
+        # An admin has created any other network of no stack, for all to use.
         common = word == "network" and not stack_of(annotations)
-        if obj.id not in kept and not common and not may_use(caller, annotations):
+        if not common and not may_use(caller, annotations):
             raise not_own(caller, f"the {word} {annotations.name}", stack_of(annotations), sharing_advice(caller))
 
 

@@ -9,7 +9,6 @@ from typing import Any
 from flota.manager.access import delegations, invitations, user_certificates
 from flota.manager.access.audit import describing
 from flota.manager.access.owners import current_rights
-from flota.manager.access.redaction import hide_invitation
 from flota.manager.access.sessions import end_sessions
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.ca.certificates import MINIMUM_NODE_LIFE
@@ -111,7 +110,7 @@ class Users(users_pb2_grpc.UsersServicer):
             chain = user_certificates.issue(cluster, user, request.csr, self._clock.now(), life)
             tx.update(cluster)
             root = roots_of(cluster)
-            return CreateUserResponse(user=_shown(user), certificate=chain, root=root, managers=self._managers())
+            return CreateUserResponse(user=user, certificate=chain, root=root, managers=self._managers())
 
         return await self._store.update(certify)
 
@@ -141,7 +140,7 @@ class Users(users_pb2_grpc.UsersServicer):
             token = invitations.invite(cluster, user, life, now)
             tx.update(cluster)
             return InviteUserResponse(
-                user=_shown(user), secret=token.secret, root_digest=token.digest, managers=self._managers()
+                user=user, secret=token.secret, root_digest=token.digest, managers=self._managers()
             )
 
         return await self._store.update(describing(invite))
@@ -183,7 +182,7 @@ class Users(users_pb2_grpc.UsersServicer):
             if (user.role, list(user.stacks)) != before:
                 end_sessions(cluster, [user.name])
             tx.update(cluster)
-            return UpdateUserResponse(user=_shown(user))
+            return UpdateUserResponse(user=user)
 
         return await self._store.update(describing(update))
 
@@ -194,7 +193,7 @@ class Users(users_pb2_grpc.UsersServicer):
             raise FailedPrecondition("this swarm is not set up yet")
         answer = GetCallerResponse(cluster_id=cluster.id, managers=self._managers(), root=roots_of(cluster))
         if (user := cluster.users.get(current_caller().user)) is not None:
-            answer.user.CopyFrom(_shown(user))
+            answer.user.CopyFrom(user)
             if request.certificate:
                 certificate = user_certificates.parse(request.certificate)
                 answer.expires_at.FromDatetime(certificate.not_valid_after_utc)
@@ -228,7 +227,7 @@ class Users(users_pb2_grpc.UsersServicer):
         """Return the users, sorted by name."""
         cluster = self._store.cluster
         known: dict[str, User] = dict(cluster.users) if cluster is not None else {}
-        return ListUsersResponse(users=[_shown(known[name]) for name in sorted(known)])
+        return ListUsersResponse(users=[known[name] for name in sorted(known)])
 
     async def RemoveUser(self, request: RemoveUserRequest, context: Any) -> RemoveUserResponse:
         """Raises NotFound."""
@@ -360,13 +359,6 @@ def _updated_stacks(user: User, request: UpdateUserRequest) -> set[str]:
             f"user {user.name} would have no stack left: make the user a viewer, or allow all stacks (--all-stacks)"
         )
     return stacks
-
-
-def _shown(user: User) -> User:
-    copy = User()
-    copy.CopyFrom(user)
-    hide_invitation(copy)
-    return copy
 
 
 def _copy(tx: Transaction) -> Cluster:

@@ -7,7 +7,6 @@ from ipaddress import ip_interface
 from typing import Any
 
 from flota.manager.access.audit import describing
-from flota.manager.access.redaction import shown_cluster
 from flota.manager.bootstrap import default_spec
 from flota.manager.ca import rotation
 from flota.manager.control.base import ControlBase
@@ -48,7 +47,7 @@ class ClusterCalls(ControlBase):
     async def GetCluster(self, request: GetClusterRequest, context: Any) -> GetClusterResponse:
         """The cluster, without keys and tokens."""
         await self._fresh()
-        return GetClusterResponse(cluster=shown_cluster(self._the_cluster()))
+        return GetClusterResponse(cluster=self._the_cluster())
 
     async def UpdateCluster(self, request: UpdateClusterRequest, context: Any) -> UpdateClusterResponse:
         """Update the spec, or rotate join tokens or the unlock key.
@@ -103,7 +102,7 @@ class ClusterCalls(ControlBase):
             tx.update(changed)
 
         await self._commit(describing(change))
-        return UpdateClusterResponse(cluster=shown_cluster(self._the_cluster()))
+        return UpdateClusterResponse(cluster=self._the_cluster())
 
     async def GetJoinTokens(self, request: GetJoinTokensRequest, context: Any) -> GetJoinTokensResponse:
         """Return the join tokens and the managers' addresses, the leader's first."""

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any
 
 from flota.manager.access.permissions import check_stack, may_change, stack_of
-from flota.manager.access.redaction import shown_service
 from flota.manager.clock import timestamp
 from flota.manager.control.problems import ProblemCalls
 from flota.manager.control.tasks import shown_with_node
@@ -59,7 +58,7 @@ class Explaining(ProblemCalls):
         one_more = new_task(store.cluster, service, 0, "", TaskState.TASK_STATE_RUNNING, now, self._rng)
         demand = replace(snapshot.demand_of(one_more), is_global=is_global(service))
         nodes, left_out = _verdicts(snapshot, demand, now)
-        answer = ExplainServiceResponse(service=shown_service(service), nodes=nodes, nodes_left_out=left_out)
+        answer = ExplainServiceResponse(service=service, nodes=nodes, nodes_left_out=left_out)
         answer.alerts.extend(alerts_about(service.id, store.notifiers))
         answer.problems.extend(_of_service(service, listed, store))
         seen: set[tuple[int, str]] = set()

@@ -49,7 +49,7 @@ class GitSync(ControlBase):
             except (GitError, OSError) as error:
                 raise InvalidArgument.of("repository", spec.url, f"the leader cannot read it: {error}") from None
             stack = await op.commit(lambda tx: git_sync.follow(tx, op, name, spec, request.env_file_values))
-        return api.FollowStackResponse(stack=self._shown(stack))
+        return api.FollowStackResponse(stack=self._with_progress(stack))
 
     async def UnfollowStack(self, request: api.UnfollowStackRequest, context: Any) -> api.UnfollowStackResponse:
         """Raises NotFound, PermissionDenied."""
@@ -60,18 +60,18 @@ class GitSync(ControlBase):
         """Raises NotFound, PermissionDenied, FailedPrecondition."""
         self._check_not_isolated()
         stack = await self._operate(lambda tx, op: git_sync.sync(tx, op, request.name))
-        return api.SyncStackResponse(stack=self._shown(stack))
+        return api.SyncStackResponse(stack=self._with_progress(stack))
 
     async def SuspendStack(self, request: api.SuspendStackRequest, context: Any) -> api.SuspendStackResponse:
         """Raises FailedPrecondition, NotFound, PermissionDenied."""
         stack = await self._operate(lambda tx, op: git_sync.suspend(tx, op, request.name, request.suspended))
-        return api.SuspendStackResponse(stack=self._shown(stack))
+        return api.SuspendStackResponse(stack=self._with_progress(stack))
 
     async def ListFollowedStacks(
         self, request: api.ListFollowedStacksRequest, context: Any
     ) -> api.ListFollowedStacksResponse:
         """Return all followed stacks."""
-        return api.ListFollowedStacksResponse(stacks=map(self._shown, (await self._fresh()).followed_stacks))
+        return api.ListFollowedStacksResponse(stacks=map(self._with_progress, (await self._fresh()).followed_stacks))
 
     async def StackWebhook(self, request: api.StackWebhookRequest, context: Any) -> api.StackWebhookResponse:
         """Raises NotFound."""
@@ -86,15 +86,8 @@ class GitSync(ControlBase):
         if self._store.cluster is not None and is_isolated(self._store.cluster):
             raise FailedPrecondition("no repository is followed in a drill, or until `flota recover` has finished")
 
-    def _shown(self, stack: api.FollowedStack) -> api.FollowedStack:
+    def _with_progress(self, stack: api.FollowedStack) -> api.FollowedStack:
         shown = copy.deepcopy(stack)
-        shown.owner.serial = ""
-        shown.ClearField("replaced_variables")
-        # Hide the content digests, because they are computed from secrets too.
-        shown.status.ClearField("content")
-        shown.status.ClearField("built")
-        if shown.status.HasField("run"):
-            shown.status.run.ClearField("built")
         if self.followed is not None and (at := self.followed.looked_at(stack)):
             shown.status.looked_at.CopyFrom(timestamp(at))
         if self.followed is not None:

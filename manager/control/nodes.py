@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from flota.manager.access.audit import describing
-from flota.manager.access.redaction import shown_node
 from flota.manager.availability import is_restarting, runs_without_daemon, set_spec
 from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
@@ -52,7 +51,7 @@ class Nodes(ControlBase):
     async def GetNode(self, request: GetNodeRequest, context: Any) -> GetNodeResponse:
         """One node by id or hostname."""
         store = await self._fresh()
-        return GetNodeResponse(node=self._with_usage(self._shown_node(find(store.nodes, "node", request.node_id))))
+        return GetNodeResponse(node=self._with_usage(self._completed(find(store.nodes, "node", request.node_id))))
 
     def _with_usage(self, node: Node) -> Node:
         """Return the node with its resource usage filled in."""
@@ -72,7 +71,7 @@ class Nodes(ControlBase):
             roles = set(request.filters.roles)
             nodes = [node for node in nodes if node.role in roles]
         members = self._members()
-        shown = (shown_node(self._with_clones(with_member(node, members))) for node in matching(nodes, request.filters))
+        shown = (self._with_clones(with_member(node, members)) for node in matching(nodes, request.filters))
         return ListNodesResponse(nodes=map(self._with_usage, shown) if request.with_usage else shown)
 
     async def UpdateNode(self, request: UpdateNodeRequest, context: Any) -> UpdateNodeResponse:
@@ -110,7 +109,7 @@ class Nodes(ControlBase):
             return stored.id
 
         id = await self._commit(describing(change))
-        return UpdateNodeResponse(node=self._shown_node(find(store.nodes, "node", id)), findings=to_message(findings))
+        return UpdateNodeResponse(node=self._completed(find(store.nodes, "node", id)), findings=to_message(findings))
 
     async def RemoveNode(self, request: RemoveNodeRequest, context: Any) -> RemoveNodeResponse:
         """Remove a node and revoke its certificate.
@@ -137,8 +136,8 @@ class Nodes(ControlBase):
         findings = [] if removed is None else await node_findings.of_removal(self._store, *removed)
         return RemoveNodeResponse(findings=to_message(findings))
 
-    def _shown_node(self, node: Node) -> Node:
-        return shown_node(self._with_clones(with_member(node, self._members())))
+    def _completed(self, node: Node) -> Node:
+        return self._with_clones(with_member(node, self._members()))
 
     def _with_clones(self, node: Node) -> Node:
         if not (addresses := self._clones(node.id)):

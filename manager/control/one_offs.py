@@ -10,7 +10,6 @@ from typing import Any
 
 from flota.manager.access.image_rights import check_images, limit_images
 from flota.manager.access.permissions import check_stack, stack_of
-from flota.manager.access.redaction import shown_task
 from flota.manager.access.task_rights import check_entry
 from flota.manager.availability import availability
 from flota.manager.control import maintenance
@@ -53,13 +52,13 @@ class OneOffs(ControlBase):
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, ResourceExhausted."""
         id = self._id_for(request)
         task = await self._operate(lambda tx, op: tx.tasks.get(id) or create_run_task(tx, op, request, id))
-        return CreateTaskResponse(task=shown_task(task))
+        return CreateTaskResponse(task=task)
 
     async def CreateDebugTask(self, request: CreateDebugTaskRequest, context: Any) -> CreateTaskResponse:
         """Raises the same errors as CreateRunTask."""
         id = self._id_for(request)
         task = await self._operate(lambda tx, op: tx.tasks.get(id) or create_debug_task(tx, op, request, id))
-        return CreateTaskResponse(task=shown_task(task))
+        return CreateTaskResponse(task=task)
 
 
 def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskRequest, id: str) -> Task:

@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from flota.manager.access.redaction import shown_history
 from flota.manager.control.base import ControlBase
 from flota.manager.operations.lookup import find
 from flota.manager.operations.revisions import append
@@ -21,4 +20,4 @@ class Histories(ControlBase):
         if history is None:
             history = ServiceHistory(id=service.id)
             append(history, service, "created", service.meta.created_at.ToNanoseconds() / 1e9)
-        return GetServiceHistoryResponse(history=shown_history(history))
+        return GetServiceHistoryResponse(history=history)

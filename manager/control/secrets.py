@@ -1,16 +1,13 @@
 """The calls about secrets and configs."""
 
-import asyncio
 from typing import Any, TypeVar
 
-from flota.manager.access.permissions import is_admin
-from flota.manager.access.redaction import shown_config, shown_secret
+from flota.manager.access.redaction import shown
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.controllers.stacks import history
 from flota.manager.operations.lookup import candidates, find, matching
 from flota.manager.operations.secrets_and_configs import CONFIG, SECRET, Kind, create_file, relabel_file, remove_file
 from flota.manager.store.versions import current_version
-from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import NotFound
 from flota.v1 import control_pb2 as api
 from flota.v1.objects_pb2 import Config, Secret
@@ -19,22 +16,22 @@ M = TypeVar("M", Secret, Config)
 
 
 class Secrets(ControlBase):
-    """The calls about secrets and configs. The data of secrets is never in an answer."""
+    """The calls about secrets and configs."""
 
     async def GetSecret(self, request: api.GetSecretRequest, context: Any) -> api.GetSecretResponse:
         """One secret by id or name."""
         found = await self._get(SECRET, request.secret_id, request.current)
-        return api.GetSecretResponse(secret=shown_secret(found))
+        return api.GetSecretResponse(secret=found)
 
     async def GetConfig(self, request: api.GetConfigRequest, context: Any) -> api.GetConfigResponse:
         """One config by id or name."""
-        return api.GetConfigResponse(config=shown_config(await self._get(CONFIG, request.config_id, request.current)))
+        return api.GetConfigResponse(config=await self._get(CONFIG, request.config_id, request.current))
 
     async def ListSecrets(self, request: api.ListSecretsRequest, context: Any) -> api.ListSecretsResponse:
         """All secrets that fulfil the filters."""
         # Filter after redaction, because a filter on a hidden label would reveal its value.
-        shown = map(shown_secret, candidates((await self._fresh()).secrets, request.filters))
-        return api.ListSecretsResponse(secrets=matching(shown, request.filters))
+        redacted = map(shown, candidates((await self._fresh()).secrets, request.filters))
+        return api.ListSecretsResponse(secrets=matching(redacted, request.filters))
 
     async def ListConfigs(self, request: api.ListConfigsRequest, context: Any) -> api.ListConfigsResponse:
         """All configs that fulfil the filters."""
@@ -43,14 +40,11 @@ class Secrets(ControlBase):
             *candidates(store.configs, request.filters),
             *history.listed_as_configs(store, request.filters.labels),
         ]
-        found = matching(configs, request.filters)
-        if not is_admin(current_caller()):
-            found = await asyncio.to_thread(lambda: list(map(shown_config, found)))
-        return api.ListConfigsResponse(configs=found)
+        return api.ListConfigsResponse(configs=matching(configs, request.filters))
 
     async def CreateSecret(self, request: api.CreateSecretRequest, context: Any) -> api.CreateSecretResponse:
         """A new secret. Raises InvalidArgument, AlreadyExists."""
-        return api.CreateSecretResponse(secret=shown_secret(await self._create(SECRET, request)))
+        return api.CreateSecretResponse(secret=await self._create(SECRET, request))
 
     async def CreateConfig(self, request: api.CreateConfigRequest, context: Any) -> api.CreateConfigResponse:
         """A new config. Raises InvalidArgument, AlreadyExists."""
@@ -59,15 +53,15 @@ class Secrets(ControlBase):
     async def UpdateSecret(self, request: api.UpdateSecretRequest, context: Any) -> api.UpdateSecretResponse:
         """Update a secret's labels. Raises OutOfSequence, NotFound, InvalidArgument (any other change)."""
         updated = await self._relabel(SECRET, request.secret_id, request)
-        return api.UpdateSecretResponse(secret=shown_secret(updated))
+        return api.UpdateSecretResponse(secret=updated)
 
     async def UpdateConfig(self, request: api.UpdateConfigRequest, context: Any) -> api.UpdateConfigResponse:
         """Update a config's labels. Raises OutOfSequence, NotFound, InvalidArgument (any other change)."""
         stored = (await self._fresh()).configs.get(request.config_id)
-        if stored is not None and request.spec.data == shown_config(stored).spec.data:
-            # A client that deploys a stack itself writes back the revision that it was shown.
+        if stored is not None and request.spec.data == shown(stored).spec.data:
+            # The client writes back what it was shown, such as the revision of a stack that it deploys itself.
             request.spec.ClearField("data")
-        return api.UpdateConfigResponse(config=shown_config(await self._relabel(CONFIG, request.config_id, request)))
+        return api.UpdateConfigResponse(config=await self._relabel(CONFIG, request.config_id, request))
 
     async def RemoveSecret(self, request: api.RemoveSecretRequest, context: Any) -> api.RemoveSecretResponse:
         """Remove an unused secret. Raises NotFound, or FailedPrecondition that names its users."""

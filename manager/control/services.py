@@ -4,7 +4,6 @@ import asyncio
 from typing import Any
 
 from flota.manager.access.permissions import may_change, stack_of
-from flota.manager.access.redaction import shown_service
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.hand_backs import check_not_handed_back
 from flota.manager.controllers.stacks.lock import clients_lock
@@ -60,14 +59,12 @@ class Services(ControlBase):
     async def GetService(self, request: GetServiceRequest, context: Any) -> GetServiceResponse:
         """One service by id or name."""
         store = await self._fresh()
-        return GetServiceResponse(service=shown_service(find(store.services, "service", request.service_id)))
+        return GetServiceResponse(service=find(store.services, "service", request.service_id))
 
     async def ListServices(self, request: ListServicesRequest, context: Any) -> ListServicesResponse:
         """All services that fulfil the filters."""
         store = await self._fresh()
-        return ListServicesResponse(
-            services=map(shown_service, matching(candidates(store.services, request.filters), request.filters))
-        )
+        return ListServicesResponse(services=matching(candidates(store.services, request.filters), request.filters))
 
     async def CreateService(self, request: CreateServiceRequest, context: Any) -> CreateServiceResponse:
         """Create a service, generating a name if it has none.
@@ -87,7 +84,7 @@ class Services(ControlBase):
         created = self._store.services.get(id) or made
         findings = await self._findings(Change(None, created))
         return CreateServiceResponse(
-            service=shown_service(created), warnings=at_least(Severity.WARNING, findings), findings=to_message(findings)
+            service=created, warnings=at_least(Severity.WARNING, findings), findings=to_message(findings)
         )
 
     async def UpdateService(self, request: UpdateServiceRequest, context: Any) -> UpdateServiceResponse:
@@ -110,30 +107,30 @@ class Services(ControlBase):
             raise FailedPrecondition(f"service {request.service_id} was removed in the meantime")
         findings = await self._findings(Change(before, changed), request)
         return UpdateServiceResponse(
-            service=shown_service(after), warnings=at_least(Severity.WARNING, findings), findings=to_message(findings)
+            service=after, warnings=at_least(Severity.WARNING, findings), findings=to_message(findings)
         )
 
     async def PauseUpdate(self, request: PauseUpdateRequest, context: Any) -> PauseUpdateResponse:
         """Pause a service's update. Raises NotFound, FailedPrecondition (no update in progress)."""
         changed = await self._operate(lambda tx, op: services.pause_update(tx, op, request.service_id))
-        return PauseUpdateResponse(service=shown_service(self._store.services.get(changed.id) or changed))
+        return PauseUpdateResponse(service=self._store.services.get(changed.id) or changed)
 
     async def ResumeUpdate(self, request: ResumeUpdateRequest, context: Any) -> ResumeUpdateResponse:
         """Resume a service's paused update. Raises NotFound, FailedPrecondition (no paused update)."""
         changed = await self._operate(lambda tx, op: services.resume_update(tx, op, request.service_id))
-        return ResumeUpdateResponse(service=shown_service(changed))
+        return ResumeUpdateResponse(service=changed)
 
     async def RunService(self, request: RunServiceRequest, context: Any) -> RunServiceResponse:
         """Start a run of a scheduled job now. Raises NotFound, PermissionDenied, FailedPrecondition."""
         changed = await self._operate(lambda tx, op: runs.run_now(tx, op, request.service_id))
-        return RunServiceResponse(service=shown_service(changed))
+        return RunServiceResponse(service=changed)
 
     async def PromoteUpdate(self, request: PromoteUpdateRequest, context: Any) -> PromoteUpdateResponse:
         """Accept a service's canary. Raises NotFound, FailedPrecondition (there is none)."""
         changed = await self._operate(
             lambda tx, op: services.promote_update(tx, op, request.service_id, request.one_step)
         )
-        return PromoteUpdateResponse(service=shown_service(changed))
+        return PromoteUpdateResponse(service=changed)
 
     async def ResolveImage(self, request: ResolveImageRequest, context: Any) -> ResolveImageResponse:
         """The digest of a tag, for clients on other machines. Raises InvalidArgument, and the registry's errors."""

@@ -8,13 +8,12 @@ from functools import cached_property
 from typing import Any
 
 from flota.manager.access.permissions import check_stack
-from flota.manager.access.redaction import hide_in_specs, shown_revision
 from flota.manager.control.base import ControlBase
 from flota.manager.control.hand_backs import check_not_handed_back
 from flota.manager.controllers.stacks import evidence, history, lock, members, queues, release
 from flota.manager.controllers.stacks.admission import Submission, started_by
 from flota.manager.controllers.stacks.findings import of_deploy
-from flota.manager.controllers.stacks.planning import Refusal, first_refusal, make_plan
+from flota.manager.controllers.stacks.planning import first_refusal, make_plan
 from flota.manager.store import WatchClosed, Watcher
 from flota.model.ids import new_id
 from flota.rpc.auth.callers import current_caller
@@ -24,7 +23,6 @@ from flota.rpc.errors import (
     InvalidArgument,
     NotFound,
     OutOfSequence,
-    PermissionDenied,
     Unavailable,
 )
 from flota.specs.findings import by_severity, to_message
@@ -102,29 +100,23 @@ class Stacks(ControlBase):
             revision.ClearField("compose")
         if revisions:
             revisions[0].unproven_services[:] = evidence.unproven_services(store, revisions[0], self._clock.now())
-        answer = api.GetStackResponse(
+        return api.GetStackResponse(
+            revisions=revisions,
             release=members.as_of_now(store, release.newest(store, name)),
             locked_by=self._waits_for(name),
             running=any(not run.finished for run in store.stack_runs.by("stack", name)),
         )
-        hide_in_specs(member.removed for member in answer.release.members)
-        if revisions:
-            answer.revisions.extend(await asyncio.to_thread(lambda: list(map(shown_revision, revisions))))
-        return answer
 
     async def PlanStack(self, request: api.PlanStackRequest, context: Any) -> api.PlanStackResponse:
-        """Return the plan of a deploy or rollback by this caller, or the reason why it would be refused."""
+        """Return the plan of a deploy or rollback by this caller, or the reason why it would be refused.
+
+        Raises PermissionDenied unless the caller may change the stack: a plan would confirm a guess of its values.
+        """
         with self._operations.begin(current_caller()) as op:
+            check_stack(op.caller_in(await op.trial()), request.name)
             planned = await make_plan(self._store, op, request.name, request.input)
             tx = await op.trial()
-            try:
-                check_stack(op.caller_in(tx), request.name)
-            except PermissionDenied as error:
-                refusal: Refusal | None = Refusal("stack", request.name, error)
-            else:
-                refusal = await first_refusal(
-                    tx, op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack)
-                )
+            refusal = await first_refusal(tx, op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack))
             if refusal is None:
                 findings = await of_deploy(self._store, tx, op, planned)
             else:
@@ -186,7 +178,6 @@ class Stacks(ControlBase):
                         await changes.next()
                         continue
                     sent, shown = run, release.shown_to_client(self._store, run)
-                    hide_in_specs(member.removed for member in shown.release.members)
                     yield shown
                     if shown.finished:
                         return

@@ -4,19 +4,17 @@ Listing 100,000 tasks takes a second or two. A leader that blocks for that long 
 leadership, so lists are built and encoded in chunks.
 """
 
-import asyncio
 import copy
 from collections.abc import Iterable
 from typing import Any
 
-from flota.manager.access.redaction import shown_task
 from flota.manager.control.base import ControlBase
 from flota.manager.nodecalls.task_lookup import any_task
 from flota.manager.operations.lookup import matching
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import waiting_in_words
 from flota.manager.store import Store
-from flota.rpc.handler_runner import Encoded
+from flota.rpc.handler_runner import InParts
 from flota.v1.control_pb2 import (
     ConfirmTasksRequest,
     ConfirmTasksResponse,
@@ -41,20 +39,16 @@ class Tasks(ControlBase):
         store = await self._fresh()
         return GetTaskResponse(task=shown_with_node(any_task(store, request.task_id), store))
 
-    async def ListTasks(  # type: ignore[override]  # the stub knows no answers that are encoded
+    async def ListTasks(  # type: ignore[override]  # the stub knows no answers in parts
         self, request: ListTasksRequest, context: Any
-    ) -> ListTasksResponse | Encoded:
+    ) -> ListTasksResponse | InParts:
         """All tasks that fulfil the filters."""
         store = await self._fresh()
         tasks = _candidates(store, request.filters)
         if len(tasks) <= _AT_ONCE:
             return _answer(tasks, request.filters, store)
-        parts = []
-        for first in range(0, len(tasks), _AT_ONCE):
-            parts.append(_answer(tasks[first : first + _AT_ONCE], request.filters, store).SerializeToString())
-            await asyncio.sleep(0)
-        # Concatenated encodings parse as one list: protobuf.dev/programming-guides/encoding/#last-one-wins
-        return Encoded(b"".join(parts))
+        starts = range(0, len(tasks), _AT_ONCE)
+        return InParts(_answer(tasks[first : first + _AT_ONCE], request.filters, store) for first in starts)
 
     async def ConfirmTasks(self, request: ConfirmTasksRequest, context: Any) -> ConfirmTasksResponse:
         """Ask the tasks' nodes whether the tasks still run."""
@@ -71,12 +65,12 @@ def shown_with_node(task: Task, store: Store) -> Task:
 
     If its node is unreachable, the task shows its last reported status, with an explanation in `status.error`.
     """
-    shown, node = shown_task(task), store.nodes.get(task.node_id)
+    node = store.nodes.get(task.node_id)
     if node is None or (node.status.state == NodeState.NODE_STATE_READY and not task.HasField("set_aside")):
-        return shown
+        return task
     if not (words := waiting_in_words(task, store.services.get(task.service_id), node, store.cluster)):
-        return shown
-    result = copy.deepcopy(shown)
+        return task
+    result = copy.deepcopy(task)
     result.status.error = words
     result.status.ClearField("causes")
     return result

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain
 from typing import Any
 
-from flota.manager.access.redaction import shown
 from flota.manager.control.base import ControlBase
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.manager.store.schema import KINDS, StoreObject, wrap_into
@@ -175,13 +174,13 @@ def _created(obj: StoreObject) -> WatchMessage:
 def _message(event: Event) -> WatchMessage:
     message = _changed(event.kind, event.object, event.index)
     if event.old is not None and event.kind == StoreAction.KIND_UPDATE:
-        wrap_into(message.old, shown(event.old))
+        wrap_into(message.old, event.old)
     return message
 
 
 def _changed(kind: "StoreAction.Kind.ValueType", obj: StoreObject, version: int) -> WatchMessage:
     message = WatchMessage(kind=kind)
-    wrap_into(message.object, shown(obj))
+    wrap_into(message.object, obj)
     message.version.index = version
     return message
 

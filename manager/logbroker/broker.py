@@ -5,6 +5,7 @@ from typing import Any
 
 from flota.manager.logbroker.collectors import collector_of
 from flota.manager.logbroker.missing_nodes import attribute_to_tasks
+from flota.manager.logbroker.selection import limit_to_stacks
 from flota.manager.logbroker.term import Term
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
@@ -53,9 +54,10 @@ class LogBroker(logs_pb2_grpc.LogsServicer, logs_pb2_grpc.LogBrokerServicer):
         return self._term
 
     async def SubscribeLogs(self, request: SubscribeLogsRequest, context: Any) -> AsyncIterator[SubscribeLogsMessage]:
-        """Raises InvalidArgument, NotFound, Unavailable (leadership was lost)."""
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, Unavailable (leadership was lost)."""
         await self._store.catch_up()
         term = self._now()
+        limit_to_stacks(request.selector, current_caller(), self._store)
         subscription = term.subscribe(request)
         try:
             async for message in subscription.messages():

@@ -1,9 +1,13 @@
 """Selects the tasks whose logs a subscriber wants. Pure."""
 
 from flota.manager.store import ReadTables
+from flota.model import features
 from flota.model.command_lines import shell_words
 from flota.model.task_states import is_terminal
+from flota.rpc.auth.callers import Caller
+from flota.rpc.auth.rights import check_logs
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.ownership import STACK
 from flota.specs.patterns import Pattern
 from flota.v1.logs_pb2 import LogOptions, LogSelector, LogStream, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Task
@@ -15,6 +19,31 @@ MAX_TEXT, MAX_SEARCH_TAIL = 1000, 10_000
 # A search may have MAX_TEXTS texts, and MAX_CONTEXT context lines on each side of a match. MAX_TAIL_CONTEXT limits
 # `tail` times the context lines per match.
 MAX_TEXTS, MAX_CONTEXT, MAX_TAIL_CONTEXT = 20, 1000, 50_000
+
+
+def limit_to_stacks(selector: LogSelector, caller: Caller, tables: ReadTables) -> None:
+    """Limit the selector to the caller's stacks, in place. Raises PermissionDenied, FailedPrecondition.
+
+    Only the nodes still know the stack of a removed service, so they apply the limit to the selector's names.
+    """
+    selector.only_stacks[:] = sorted(caller.stacks)
+    if not caller.stacks:
+        return
+    tasks = list(filter(None, map(tables.tasks.get, selector.task_ids)))
+    services = filter(None, map(tables.services.get, [*selector.service_ids, *(task.service_id for task in tasks)]))
+    owners = [service.spec.annotations for service in services]
+    owners += [task.service_annotations for task in tasks if tables.services.get(task.service_id) is None]
+    for owner in owners:
+        check_logs(caller, owner.labels.get(STACK, ""), f"the service {owner.name}")
+    name = selector.service_name or selector.stack or selector.task_name
+    if not name or all(features.supports(node, features.LOGS_OF_STACKS) for node in tables.nodes):
+        return
+    selector.service_name = selector.task_name = ""
+    if selector.stack not in caller.stacks:
+        selector.stack = ""
+    if not (selector.service_ids or selector.task_ids or selector.stack):
+        release = features.release_of(features.LOGS_OF_STACKS.level)
+        raise FailedPrecondition(f"until all nodes run flota {release}, name your stack in place of {name}")
 
 
 def check(request: SubscribeLogsRequest, tables: ReadTables) -> None:

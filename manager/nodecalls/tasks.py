@@ -6,8 +6,7 @@ from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from flota.manager.access.permissions import is_admin, needs_role
-from flota.manager.access.redaction import may_read_commands
+from flota.manager.access.permissions import is_admin, may_change, needs_role, stack_of
 from flota.manager.access.task_rights import check_entry, check_own_task
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.nodecalls.task_lookup import any_task, ready_task, running_task
@@ -103,7 +102,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
     async def Top(self, request: TopRequest, context: Any) -> TopResponse:
         """Raises the same errors as Exec."""
         task = await self._named(request)
-        if not may_read_commands(task):
+        if not may_change(current_caller(), stack_of(task.service_annotations)):
             if not is_default_ps(request.ps_arguments):
                 raise PermissionDenied(PS_REFUSAL)
             request.ps_arguments[:] = PS_NAMES_ONLY

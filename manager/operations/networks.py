@@ -24,9 +24,10 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.specs.dashboard import host_of
 from flota.specs.networks.small_mtu import keep_ipv6
 from flota.specs.networks.subnets import subnets_of
+from flota.specs.ownership import STACK
 from flota.v1.objects_pb2 import Network, Task
-from flota.v1.specs_pb2 import NetworkSpec
-from flota.v1.types_pb2 import NodeState, TaskState
+from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
+from flota.v1.types_pb2 import Annotations, NodeState, TaskState
 
 
 def create_network(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = "") -> Network:
@@ -36,8 +37,30 @@ def create_network(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = 
     """
     if id and (existing := tx.networks.get(id)) is not None:
         return existing
+    op.record("CreateNetwork", spec.annotations.name)
+    return _create(tx, op, spec, id)
+
+
+def join_own_network(tx: Transaction, op: Operation, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    """Attach a service that names no network to STACK_default, which is created if necessary.
+
+    A service that is on the swarm's default network stays there. Raises like `create_network`.
+    """
+    shared = tx.networks.by_name(DEFAULT_NETWORK)
+    if before is not None and shared is not None and any(one.target == shared.id for one in before.task.networks):
+        return
+    stack = stack_of(spec.annotations)
+    check_stack(op.caller_in(tx), stack, f"the service {spec.annotations.name}")
+    own = tx.networks.by_name(f"{stack}_default")
+    if own is None or stack_of(own.spec.annotations) != stack:
+        # Another new service of the stack may be creating it too.
+        op.serialize()
+        own = _create(tx, op, NetworkSpec(annotations=Annotations(name=f"{stack}_default", labels={STACK: stack})))
+    spec.task.networks.add(target=own.id)
+
+
+def _create(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = "") -> Network:
     name = spec.annotations.name
-    op.record("CreateNetwork", name)
     check_network(spec)
     network = Network(id=id or op.new_id(), spec=spec)
     network.spec.driver.name = spec.driver.name or "overlay"

@@ -50,6 +50,7 @@ from flota.specs.versions import (
     kind_of,
     name_of,
 )
+from flota.stacks.hidden_values import HIDDEN_CONTENT
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, Version
@@ -94,6 +95,8 @@ def create_file(
     name = spec.annotations.name
     op.record(f"Create{kind.word.title()}", name)
     (check_file_head if head_only else check_file_spec)(kind.word, spec)
+    if isinstance(spec, ConfigSpec) and spec.data == HIDDEN_CONTENT:
+        raise InvalidArgument(f"the content of config {name} is hidden: write it in place of {spec.data.decode()}")
     made = kind.make(id=id or op.new_id())
     made.spec.MergeFromString(spec.SerializeToString())
     _admit(tx, op.caller_in(tx), kind.word, made.spec, None)

@@ -26,6 +26,7 @@ from flota.manager.operations.load import keep_scale, scale_rollback_target
 from flota.manager.operations.lookup import find
 from flota.manager.operations.lost_images import check_images_exist
 from flota.manager.operations.name_claims import claim_names
+from flota.manager.operations.networks import join_own_network
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.references import resolve
 from flota.manager.operations.registries import check_registry_allowed
@@ -76,6 +77,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.specs.volumes.writers import data_binds
 from flota.stacks import lost_writers
+from flota.stacks.hidden_values import restore_variables
 from flota.stacks.last_deploys import DockerDeploy
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate, ReleaseConfig
@@ -641,7 +643,7 @@ def _stored(tx: Transaction, op: Operation, call: str, reference: str) -> Servic
 
 
 def _complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """Complete `spec` for storing: restore hidden passwords, resolve references, and add an operator's stack label."""
+    """Complete `spec` for storing: restore what was hidden, resolve references, and add an operator's stack label."""
     caller = op.caller_in(tx)
     adopt(caller, "service", spec.annotations, before.annotations if before is not None else None)
     if before is not None and passwords.has_mask(spec.task) and would_reveal(tx, caller, spec, before):
@@ -651,6 +653,10 @@ def _complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: Service
         )
     if masked := passwords.restore(spec.task, (before or ServiceSpec()).task):
         raise InvalidArgument(f"{masked[0]} is new or has changed: write its password in place of {passwords.MASK}")
+    if masked := restore_variables(spec.task.container, (before or ServiceSpec()).task.container):
+        raise InvalidArgument(f"variable {masked[0]} is hidden: write its value in place of {passwords.MASK}")
+    if caller.stacks and not spec.task.networks:
+        join_own_network(tx, op, spec, before)
     resolve(tx, spec, op.claim)
     if caller.stacks:
         label_new_volumes(tx, caller, spec, before)

@@ -248,8 +248,8 @@ def _key_of(value: str, location: SourceLocation) -> str:
 def _stays_hidden(path: tuple[str | int, ...]) -> bool:
     """Whether viewers cannot read the value at `path`.
 
-    That holds if the value is not stored in a service spec, or is turned into a secret (encrypted_variables.py).
+    That holds for secrets, builds, and the values that hidden_values.py hides.
     """
     if path[0] != "services":
-        return path[0] == "secrets"
+        return path[0] == "secrets" or (path[0] == "configs" and path[2:] == ("content",))
     return path[2:3] in (("environment",), ("build",)) or (path[4:5] == ("environment",) and path[2] in HOOKS)

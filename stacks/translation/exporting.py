@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from flota.model.networks.network_options import PREDEFINED
+from flota.specs.passwords import MASK
 from flota.specs.versions import name_of
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.to_compose import (
@@ -150,7 +151,9 @@ class _Files:
 
     def _entry(self, section: str, name: str, key: str) -> Tree:
         config = self._configs.get(name) if section == "configs" else None
-        if config is not None and config.spec.annotations.labels.get(NAMESPACE) == self._stack:
+        if config is not None and config.spec.data == MASK.encode():
+            self._exported.warnings.append(f"config {name}: its content is hidden, so the file names it as external")
+        elif config is not None and config.spec.annotations.labels.get(NAMESPACE) == self._stack:
             try:
                 content = config.spec.data.decode()
             except UnicodeDecodeError:

@@ -39,6 +39,8 @@ class Origin:
 
     def is_named_by(self, selector: LogSelector) -> bool:
         """Whether one of the selector's names matches. Its ids are not compared."""
+        if selector.only_stacks and self.stack not in selector.only_stacks:
+            return False
         if self.service_name and selector.service_name == self.service_name:
             return True
         if self.stack and selector.stack == self.stack:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from urllib.parse import quote
 
-from flota.model.error_texts import quoted, shortened
+from flota.model.error_texts import shortened
 from flota.model.ids import container_id
 from flota.model.networks.network_options import HOST
 from flota.specs.services.secret_variables import secrets_in
@@ -193,4 +193,5 @@ def _render(
     try:
         return Template(text, literal=True).render(data, functions, budget)
     except TemplateError as error:
-        raise BadContainer(f"invalid template {quoted(text)} in {shortened(what)}: {shortened(str(error))}") from None
+        # Every user can read a task's error, so it does not quote the text, which may be a variable's value.
+        raise BadContainer(f"invalid template in {shortened(what)}: {shortened(str(error))}") from None

@@ -32,6 +32,7 @@ async def attach(call: Call) -> web.StreamResponse:
     if local.paused:
         raise HttpFailure(409, f"Container {call.name()} is paused, unpause the container before attach")
     task = local.task
+    await call.backend.check_logs(task)
     tty = task.spec.container.tty
     keys = detaching(call.query("detachKeys"), tty=tty)
     # The client's EOF closes the container's stdin only with StdinOnce (`docker run -i`). Otherwise more clients may
@@ -133,6 +134,7 @@ async def _feed(
 async def attach_by_web_socket(call: Call) -> web.StreamResponse:
     """Like `attach`, but over a WebSocket. The parameters `stdout`, `stderr` and `stream` default to true."""
     local = await local_containers.find(call, call.name())
+    await call.backend.check_logs(local.task)
     keys = detaching(call.query("detachKeys"), tty=local.task.spec.container.tty)
     streams = call.flag("stream", default=True)
     if container.status(local) != "running":

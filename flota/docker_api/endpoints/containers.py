@@ -148,6 +148,7 @@ async def _places(call: Call) -> dict[str, str]:
 async def logs(call: Call) -> web.StreamResponse:
     """Stream the container's log from this machine."""
     task = (await local_containers.find(call, call.name())).task
+    await call.backend.check_logs(task)
     if task.log_driver.name == "none":
         raise HttpFailure(501, "configured logging driver does not support reading")
     request = ContainerLogsRequest(id=task.id, options=log_lines.options(call))

@@ -19,7 +19,7 @@ _VIEWER = """
 Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetService Control/ListServices
 Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
-Control/GetStack Control/PlanStack Control/WatchStackRun Control/ListFollowedStacks Control/StackWebhook
+Control/GetStack Control/WatchStackRun Control/ListFollowedStacks Control/StackWebhook
 Control/PlanMaintenance Control/ListUses Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
 VolumeCopies/ListHomes Sessions/CreateLink Control/GetSlowDisks Control/ListPastProblems
 Backups/ListBackupTargets Backups/ListBackupStatuses
@@ -35,7 +35,7 @@ Control/PauseUpdate Control/ResumeUpdate Control/PromoteUpdate Control/DecideRel
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
 Control/ApplyStack Control/RollbackStack Control/RemoveStack Control/FollowStack Control/UnfollowStack Control/SyncStack
-Control/SuspendStack Control/QueueForStack
+Control/SuspendStack Control/QueueForStack Control/PlanStack
 Control/CreateRunTask Control/CreateDebugTask Tasks/Exec Tasks/Attach Tasks/Forward Tasks/Copy
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
@@ -96,18 +96,13 @@ NEEDED_HERE = _table(_VIEWER_HERE, _OPERATOR_HERE, _ADMIN_HERE)
 
 
 # Calls in the audit log: those that change something, and those that return a key. A waiting deploy's polls are not.
-_READ_ONLY = ("List", "Check", "Resolve", "GetDiskUsage", "GetImportState", "QueueForStack")
+_READ_ONLY = ("List", "Check", "Resolve", "GetDiskUsage", "GetImportState", "QueueForStack", "PlanStack")
 RECORDED = frozenset(
     path
     for path, role in (NEEDED | NEEDED_HERE).items()
     if role > UserRole.USER_ROLE_VIEWER and not path.rpartition("/")[2].startswith(_READ_ONLY)
 ) | {"/flota.v1.Users/RenewCertificate"}
 RECORDED_HERE = RECORDED.intersection(NEEDED_HERE)
-# Streaming calls whose handler checks the caller's role and stacks only when the stream opens.
-INTO_TASKS = frozenset(f"/flota.v1.Tasks/{name}" for name in ("Exec", "Attach", "Forward", "Copy")) | {
-    "/flota.v1.NodeVolumes/ImportVolume",
-    "/flota.v1.NodeVolumes/ExportVolume",
-}
 
 
 def role_word(role: "UserRole.ValueType") -> str:
@@ -123,6 +118,20 @@ def check_call(method: Method, caller: Caller) -> None:
             raise PermissionDenied(f"a {who} may not call {method.path}")
         return
     _check_rights(NEEDED, method.path, caller)
+
+
+def may_read_logs(caller: Caller, stack: str) -> bool:
+    """Whether the caller may read the logs of `stack`. An empty name means tasks outside any stack."""
+    return not caller.stacks or stack in caller.stacks
+
+
+def check_logs(caller: Caller, stack: str, what: str) -> None:
+    """Raises PermissionDenied unless the caller may read the logs of `what`, which belongs to `stack`."""
+    if not may_read_logs(caller, stack):
+        own = ", ".join(sorted(caller.stacks))
+        whose = f"the stack {stack}" if stack else "no stack"
+        message = f"user {caller.user} may read only the logs of {own}: {what} is of {whose}"
+        raise PermissionDenied(message, reason=Reason.OTHER_STACK)
 
 
 def check_rights_kept(before: Caller, now: Caller) -> None:

@@ -113,8 +113,12 @@ def check_variable(variable: str, *, is_template: bool = True) -> None:
     if "\0" in variable:
         raise SpecError.of("", "environment variable", key, "it contains a NUL character")
     value = variable.partition("=")[2]
-    if is_template:
-        check_template("", f"environment variable {key}", value, reads_secrets=bool(secrets_in(value)))
+    try:
+        if is_template:
+            check_template("", key, value, reads_secrets=bool(secrets_in(value)))
+    except SpecError as error:
+        # The error omits the value, because every user can read why a followed stack's commit has failed.
+        raise SpecError.of("", "environment variable", key, error.allowed) from None
 
 
 def check_signal(name: str) -> None:

@@ -5,6 +5,7 @@ import re
 from urllib.parse import urlsplit
 
 from flota.specs.errors import SpecError
+from flota.specs.passwords import MASK
 from flota.specs.rules.names import check_duration
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.following_pb2 import FollowSpec
@@ -29,7 +30,9 @@ def check_follow(spec: FollowSpec) -> None:
     for path in spec.paths:
         if posixpath.normpath(path).split("/")[0] in ("", ".", "..") or "\0" in path or len(path) > _LONGEST:
             raise SpecError.of("paths", "path", path, "a file from the top of the repository is needed")
-    for name in spec.variables:
+    for name, value in spec.variables.items():
+        if value == MASK:
+            raise SpecError("variables", f"variable {name} is hidden: write its value in place of {MASK}")
         if not _VARIABLE.fullmatch(name):
             raise SpecError.of("variables", "variable", name, "allowed are letters, digits and _, with no digit first")
     if sum(len(name) + len(value) for name, value in spec.variables.items()) > _MAX_VARIABLES:

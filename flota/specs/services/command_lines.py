@@ -4,10 +4,7 @@ These command lines are shown only to users who may change the task's stack. A s
 spec, which every user may read.
 """
 
-import copy
 from collections.abc import Sequence
-
-from flota.v1.objects_pb2 import Task
 
 HIDDEN = "<hidden>"
 # The columns of `ps -ef`, with the program's name in place of its command line.
@@ -18,12 +15,3 @@ PS_REFUSAL = "options of ps can show command lines, so they need the role operat
 def is_default_ps(arguments: Sequence[str]) -> bool:
     """Whether PS_NAMES_ONLY can stand in for these arguments."""
     return list(arguments) in ([], ["-ef"])
-
-
-def without_command(task: Task) -> Task:
-    """A copy of a one-off task without its command and variables."""
-    hidden = copy.deepcopy(task)
-    container = hidden.spec.container
-    container.command[:] = [HIDDEN]
-    del container.args[:], container.env[:]
-    return hidden

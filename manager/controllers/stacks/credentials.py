@@ -3,12 +3,12 @@
 import json
 from dataclasses import replace
 
-from flota.manager.access.permissions import may_change
 from flota.manager.access.redaction import confidential_options, would_reveal
 from flota.manager.operations.registry_logins import stack_login
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.specs import passwords
+from flota.stacks.hidden_values import restore_variables
 from flota.stacks.key_changes import Change
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import DeployPlan, Step
@@ -16,13 +16,11 @@ from flota.v1.objects_pb2 import Service
 
 
 def add_credentials(tx: Transaction, caller: Caller, stack: Stack, state: StackState, *, inherits_logins: bool) -> None:
-    """Restore hidden passwords in the stack's specs. With `inherits_logins`, give new services the stack's login."""
+    """Restore what was hidden in the stack's specs. With `inherits_logins`, give new services the stack's login."""
     for spec in stack.services:
         container = spec.task.container
         if (service := state.services.get(spec.annotations.name)) is not None:
-            if not may_change(caller, stack.name):
-                # The plan would tell whether a guess of the password is right.
-                passwords.hide(passwords.options_of(spec.task))
+            restore_variables(container, service.spec.task.container)
             if not would_reveal(tx, caller, spec, service.spec):
                 passwords.restore(spec.task, service.spec.task)
         elif inherits_logins and not container.registry_auth:

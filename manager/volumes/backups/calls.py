@@ -10,7 +10,6 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.integrations.restic.repository import choose
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
-from flota.manager.access.redaction import hide_in_volumes
 from flota.manager.eligibility.eligibility import next_task
 from flota.manager.homes.placement import home_writes, homes
 from flota.manager.homes.states import lineages
@@ -103,7 +102,6 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         answer = ListBackupStatusesResponse(statuses=stored)
         for status in answer.statuses:
             status.running = self._jobs.is_running(status.id)
-            hide_in_volumes([status.last, status.before_shrinking])
         return answer
 
     async def BackUp(self, request: BackUpRequest, context: Any) -> BackUpResponse:
@@ -119,15 +117,12 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         series = replace(series, plan=_with_options(series.plan, options))
         made = await self._jobs.back_up(series, Cause.REQUEST, request.new_repository)
         made.target = target.name
-        hide_in_volumes([made.snapshot])
         return made
 
     async def ListBackups(self, request: BackupLocation, context: Any) -> ListBackupsResponse:
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, Unavailable (the node)."""
         target = await self._target(request)
-        answer = await self._finder.list(self._node(request, target), target, request.volume)
-        hide_in_volumes(answer.snapshots)
-        return answer
+        return await self._finder.list(self._node(request, target), target, request.volume)
 
     async def RemoveBackups(self, request: RemoveBackupsRequest, context: Any) -> Empty:
         """Remove the named backups, or none if an id is unknown. Raises the errors of ListBackups."""
@@ -221,9 +216,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         except FailedPrecondition:
             # Each node has a volume of this name, with its own backups.
             series = on_request(self._store, target.name, location.volume, location.node_id)
-        answer = await self._tests.of_backup(series, location.node_id, request.command)
-        hide_in_volumes([answer.snapshot])
-        return answer
+        return await self._tests.of_backup(series, location.node_id, request.command)
 
     async def VerifyCopy(self, request: VerifyRequest, context: Any) -> VerifyResponse:
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition."""

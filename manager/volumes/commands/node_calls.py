@@ -3,7 +3,6 @@
 from typing import Any
 
 from flota.manager.access.permissions import check_stack, known_stacks
-from flota.manager.access.redaction import hide_in_volumes
 from flota.manager.access.volume_rights import admit_volume, stack_of_volume
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.volumes.commands import acceptance
@@ -51,16 +50,13 @@ class VolumeCalls(DataCalls, volumes_pb2_grpc.NodeVolumesServicer):
         answer = await self._nodes.ask(node_id, f"{_SERVICE}CreateVolume", asked, CreateVolumeResponse)
         if makes_home:
             await acceptance.complete(self._store, node_id, answer.volume)
-        hide_in_volumes([answer.volume])
         return answer
 
     async def ListVolumes(self, request: ListNodeVolumesRequest, context: Any) -> ListVolumesResponse:
         """List the volumes of the requested node, with their users."""
-        answer = await self._nodes.ask(
+        return await self._nodes.ask(
             _node(request.node_id), f"{_SERVICE}ListVolumes", request.request, ListVolumesResponse
         )
-        hide_in_volumes(answer.volumes)
-        return answer
 
     async def RemoveVolume(self, request: RemoveNodeVolumeRequest, context: Any) -> RemoveVolumeResponse:
         """Remove a volume from the requested node."""

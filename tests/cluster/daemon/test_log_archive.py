@@ -47,6 +47,8 @@ def test_each_line_is_archived_once_across_updates_removal_and_a_reboot(make_lab
         return done.stdout + done.stderr
 
     assert as_user("ann", "viewer", "--grep", "line 0").startswith("shop_web.1.")
+    assert as_user("eve", "operator --stack shop", "--grep", "line 0").startswith("shop_web.1.")
+    assert "line 0" not in as_user("fay", "operator --stack bank")
     assert "needs the role operator" in as_user("bob", "viewer", "--purge")
     assert "may change only the stack bank" in as_user("cat", "operator --stack bank", "--purge")
     assert f"Deleted the archived logs of {len(lines)} tasks" in as_user("dan", "operator --stack shop", "--purge")

@@ -201,6 +201,14 @@ def check_webhook(users):
     wait_until(lambda: "no such webhook" in answer(hook), "the webhook is gone", 20, 0.1)
 
 
+def check_values(users: Users) -> None:
+    """The managers' server hides a stack's values and logs."""
+    users.must("admin", f"{SET} --env-add MODE=hunter2 bank_site")
+    for role in ROLES:
+        assert ("hunter2" in users.must(role, "service inspect bank_site")) == (role in ("operator", "admin"))
+        assert ("only the logs of shop" in users.run(role, "service logs bank_web")[1]) == (role == "shop")
+
+
 def test_each_roles_permissions_are_enforced_and_audited(
     make_lab, tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ):
@@ -213,6 +221,7 @@ def test_each_roles_permissions_are_enforced_and_audited(
     wait_until(lambda: "srv" in users.must("admin", "volume ls"), "the node reports its volumes", 20, 0.2)
 
     check_table(users)
+    check_values(users)
     check_webhook(users)
 
     assert "user shop was removed" in users.run("shop", "service rm shop_app")[1]

@@ -171,9 +171,10 @@ def test_the_guide_works_as_written_and_reveals_no_secret(make_lab: Callable[...
         values = [value.encode() for value in (password, key, GIVEN, DECRYPTED, WRITTEN)]
         readable = everything_readable(swarm, tmp_path)
         assert [name for name, data in readable.items() if any(value in data for value in values)] == []
+        with_specs = ("GetTask", "Watch", "GetStack", "GetServiceHistory")
         for name, control in {
-            **{f"{call} by viewer": b'TOKEN={{secret "env.TOKEN"}}' for call in ("GetTask", "Watch", "GetStack")},
-            "GetServiceHistory by viewer": b'TOKEN={{secret "env.TOKEN"}}',
+            **{f"{call} by operator": b'TOKEN={{secret "env.TOKEN"}}' for call in with_specs},
+            **{f"{call} by viewer": b"TOKEN=(hidden)" for call in with_specs},
             "SubscribeLogs by viewer": b"ready to accept connections",
             "Top by viewer": b"sleep",
             "Top by admin": b"sleep 1000",

@@ -6,7 +6,8 @@ from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 
 
 def test_only_a_value_in_clear_text_is_reported_and_never_quoted():
-    web = ServiceSpec(annotations={"name": "web"}, task={"container": {"env": ["URL=db://me:hunter22@db:80"]}})
+    container = {"args": ["db://me:hunter22@db:80"], "env": ["TOKEN=well-hidden"]}
+    web = ServiceSpec(annotations={"name": "web"}, task={"container": container})
     stack = Stack("shop", [web], secrets=[SecretSpec(data=b"well-hidden")])
     [warning] = exposed_values(stack, {"PASSWORD": "hunter22", "TOKEN": "well-hidden", "PORT": "80"})
     assert "PASSWORD from --env-secret is in clear text in service web" in warning

@@ -18,6 +18,7 @@ import structlog
 from flota.base.background import cancel
 from flota.base.files.format_versions import release
 from flota.manager.access.audit import Audit
+from flota.manager.access.redaction import shown_to_caller
 from flota.manager.access.sessions import Sessions
 from flota.manager.access.users import Users
 from flota.manager.control.servicer import Control as RealControl
@@ -591,7 +592,7 @@ class Daemon:
         backups_pb2_grpc.add_BackupsServicer_to_server(BackupCalls(self.backup_jobs, self.operations), self._server)
 
     async def _start(self) -> None:
-        self._server = local_server(self.path)
+        self._server = local_server(self.path, redact=shown_to_caller)
         self._add_servicers()
         await self._server.start()
         self.stacks = asyncio.create_task(StackController(self.operations).run())

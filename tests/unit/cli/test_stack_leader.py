@@ -279,18 +279,13 @@ def test_a_plan_does_not_let_unauthorized_users_guess_a_secret(
 ) -> None:
     deploy(WEB.format(1))
     set_user(swarm, "other", role, *stacks)
-    text = WEB.format(1).replace("{content: v1", "{labels: {flota.stack.fingerprint: x}, content: v1")
-    right, wrong = (
-        call(swarm, "PlanStack", PlanStackRequest(name="shop", input=request(each).input), "other").plan
-        for each in (text, text.replace("v1", "v2"))
-    )
-    assert right == wrong
-    assert swarm.cluster.store.secrets.by_name("shop_key").spec.annotations.labels[
-        "flota.stack.fingerprint"
-    ] not in str(right)
-    assert (right.steps[-1].kind, right.steps[-1].action) == ("stack", "refuse")
+    asked = request(WEB.format(1))
     with pytest.raises(PermissionDenied):
-        call(swarm, "ApplyStack", request(WEB.format(1)), "other")
+        call(swarm, "PlanStack", PlanStackRequest(name="shop", input=asked.input), "other")
+    # A wrong digest is not reported, or it would confirm a guess too.
+    asked.plan_digest = "wrong"
+    with pytest.raises(PermissionDenied):
+        call(swarm, "ApplyStack", asked, "other")
 
 
 def test_objects_of_another_stack_are_refused(swarm: Daemon) -> None:

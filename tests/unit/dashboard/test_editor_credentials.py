@@ -5,6 +5,7 @@ import copy
 import pytest
 
 from flota.dashboard.image_updates import take_newest
+from flota.manager.access.redaction import shown
 from flota.model.routes.reverse_proxy import MIDDLEWARES, PURPOSE
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.specs.dashboard import ROLES
@@ -44,7 +45,7 @@ async def test_the_file_that_an_operator_sees_has_no_password_and_deploys_withou
     before = site.daemon.cluster.service("shop_web").spec
     set_caller(Caller(Kind.CALLER_USER, user="ben", user_role=ROLES["operator"]))
     request = GetStackRequest(name="shop", with_revisions=True, with_source=True)
-    text = (await site.daemon.control.GetStack(request, None)).revisions[0].compose.text
+    text = shown(await site.daemon.control.GetStack(request, None)).revisions[0].compose.text
     assert 'o: "user=a,password=(hidden)"' in text
     assert "No changes" in await site.deploy(text)
     assert site.daemon.cluster.service("shop_web").spec == before

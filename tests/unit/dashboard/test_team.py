@@ -20,8 +20,10 @@ from flota.dashboard.authentication import SESSION_COOKIE
 from flota.dashboard.sign_on import verified
 from flota.manager.access import audit
 from flota.specs.dashboard import ROLES, parse_group, rights_of
+from flota.specs.ownership import STACK
 from flota.v1.audit_pb2 import AuditRecord
 from flota.v1.control_pb2 import (
+    CreateServiceRequest,
     GetClusterRequest,
     ListRoutesRequest,
     RemoveNetworkRequest,
@@ -46,6 +48,20 @@ async def offered(site: Site, path: str) -> set[str]:
     return set(
         re.findall(r'method="post" action="([^"]+)"', page) + re.findall(r'"([^"]*/(?:edit|shell|new-stack))"', page)
     )
+
+
+@pytest.mark.parametrize(
+    ("rights", "value"),
+    [(["viewer"], "(hidden)"), (["operator", "bank"], "(hidden)"), (["operator", "shop"], "hunter2")],
+)
+async def test_a_service_page_shows_values_only_to_those_who_may_change_it(routed: Site, rights, value) -> None:
+    spec = ServiceSpec(annotations={"name": "shop_db", "labels": {STACK: "shop"}})
+    spec.task.container.image, spec.task.container.env[:] = "db:1", ["MODE=hunter2"]
+    await routed.cluster.session.control.CreateService(CreateServiceRequest(spec=spec))
+    await log_in(routed, "ann", *rights)
+    page = await routed.get("/services/shop_db")
+    assert f"<dt>MODE</dt><dd>{value}</dd>" in page
+    assert ("hunter2" in page) == (value == "hunter2")
 
 
 async def test_an_invitation_opens_one_session(routed: Site) -> None:

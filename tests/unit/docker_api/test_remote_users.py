@@ -24,6 +24,7 @@ from flota.rpc.auth.key_requests import create_request
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import NotFound
 from flota.rpc.servers import local_server, node_server
+from flota.specs.ownership import STACK
 from flota.v1 import containers_pb2_grpc, local_pb2_grpc, users_pb2_grpc
 from flota.v1.containers_pb2 import (
     ContainerEvent,
@@ -34,18 +35,21 @@ from flota.v1.containers_pb2 import (
     WatchContainersRequest,
 )
 from flota.v1.local_pb2 import ListVolumesResponse
-from flota.v1.objects_pb2 import Cluster
+from flota.v1.objects_pb2 import Cluster, Task
 from flota.v1.tasks_pb2 import ExecRequest, ExecResponse
 from flota.v1.types_pb2 import NodeRole
 from flota.v1.users_pb2 import User, UserRole
 from tests.addresses import free_address
+from tests.unit.manager.control.users import denied
 
 ROLES = {"val": UserRole.USER_ROLE_VIEWER, "ben": UserRole.USER_ROLE_OPERATOR, "ann": UserRole.USER_ROLE_ADMIN}
+ROLES |= dict.fromkeys(("shop", "bank"), UserRole.USER_ROLE_OPERATOR)
+TASK = Task(service_annotations={"labels": {STACK: "shop"}}, spec={"container": {"env": ["MODE=hunter2"]}})
 
 
 class Containers(containers_pb2_grpc.ContainersServicer):
     async def ListContainers(self, request: Any, context: Any) -> ListContainersResponse:
-        return ListContainersResponse()
+        return ListContainersResponse(containers=[{"task": TASK}])
 
     async def StartContainer(self, request: Any, context: Any) -> StartContainerResponse:
         if request.id == "gone":
@@ -53,7 +57,7 @@ class Containers(containers_pb2_grpc.ContainersServicer):
         return StartContainerResponse()
 
     async def WatchContainers(self, request: Any, context: Any) -> AsyncIterator[ContainerEvent]:
-        yield ContainerEvent()
+        yield ContainerEvent(container={"task": TASK})
         await asyncio.Event().wait()
 
     async def ExecIn(self, requests: Any, context: Any) -> AsyncIterator[ExecResponse]:
@@ -76,6 +80,8 @@ class Machine:
         Identity.store(folder / "m1", signed, own_key, root)
         self.identity, self.address = Identity(folder / "m1"), free_address()
         self.trust = Trust(root, users={name: User(name=name, role=role, serial="1") for name, role in ROLES.items()})
+        for name in ("shop", "bank"):
+            self.trust.users[name].stacks.append(name)
         self.told: asyncio.Queue[str] = asyncio.Queue()
         self.worker, self._socket = local_server(folder / "worker.sock"), folder / "worker.sock"
         containers_pb2_grpc.add_ContainersServicer_to_server(Containers(), self.worker)
@@ -135,6 +141,21 @@ async def test_only_an_admin_reads_a_volumes_password(machine: Machine, endpoint
     request[PERSON] = machine.backend(user)
     body = (await endpoint(Call(request))).text
     assert set(re.findall(r'password=([^"]*)', body)) == {shown}
+
+
+@pytest.mark.parametrize(
+    ("user", "value", "refusal"),
+    [("val", "(hidden)", None), ("bank", "(hidden)", "only the logs of bank"), ("shop", "hunter2", None)],
+)
+async def test_a_containers_variables_and_log_stay_with_its_stack(machine: Machine, user, value, refusal) -> None:
+    backend = machine.backend(user)
+    (listed,) = (await backend.containers.ListContainers(ListContainersRequest())).containers
+    watch = backend.containers.WatchContainers(WatchContainersRequest())
+    event = await watch.read()
+    watch.cancel()
+    assert listed.task.spec.container.env == event.container.task.spec.container.env == [f"MODE={value}"]
+    with denied(refusal):
+        await backend.check_logs(listed.task)
 
 
 async def test_the_audit_log_gets_the_failure_of_a_call_that_was_allowed(machine: Machine) -> None:

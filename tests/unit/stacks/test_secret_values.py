@@ -187,7 +187,7 @@ def test_an_encrypted_value_is_a_secret_in_pre_start_and_a_warning_in_other_hook
     made = read_encrypted(tmp_path, files)
     container, [warning] = made.services[0].task.container, made.warnings
     assert (container.pre_start[0].env, len(container.secrets)) == (['A={{secret "env.A"}}'], 1)
-    assert warning.startswith("c.yml:1: services.web.pre_stop[0].environment.A: viewers can read this value")
+    assert warning.startswith("c.yml:1: services.web.pre_stop[0].environment.A: this encrypted value cannot")
 
 
 def test_a_pre_start_step_may_have_a_different_value_than_its_service(tmp_path):

@@ -16,6 +16,7 @@ from flota.rpc.errors import (
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.users_pb2 import AcceptInvitationRequest, ListUsersRequest
 from tests.unit.manager.access.team import ADMIN, DAY, HOUR, OPERATOR, new_csr
+from tests.unit.manager.control.cluster import as_served
 
 
 async def accept(team, secret, csr=b""):
@@ -119,6 +120,7 @@ async def test_only_the_open_invitations_of_other_users_count_toward_the_limit(t
 
 
 async def test_responses_show_only_the_expiry_of_an_invitation(team):
+    as_served(team.users)
     invited = (await team.invite("ann")).user
     assert [field.name for field, _ in invited.invitation.ListFields()] == ["expires_at"]
     assert (await team.users.ListUsers(ListUsersRequest(), None)).users == [invited]

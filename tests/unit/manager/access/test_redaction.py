@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.access.redaction import shown, shown_service
+from flota.manager.access.redaction import shown
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.specs.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
@@ -13,7 +13,7 @@ from tests.unit.manager.access.team import OPERATOR, VIEWER
 @pytest.mark.parametrize("field", ["followed_image", "schedule_status"])
 def test_a_service_shows_only_the_name_of_its_owner(field: str) -> None:
     service = Service(**{field: {"owner": {"user": "eve", "serial": "1f"}}})
-    assert shown_service(service) == Service(**{field: {"owner": {"user": "eve"}}})
+    assert shown(service) == Service(**{field: {"owner": {"user": "eve"}}})
     assert getattr(service, field).owner.serial == "1f"
 
 

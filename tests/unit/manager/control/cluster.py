@@ -4,9 +4,14 @@ Tests themselves store the objects that workers, the allocator and the scheduler
 """
 
 import asyncio
+import inspect
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 from random import Random
+from typing import Any, TypeVar
 
 from flota.base.files.format_versions import release
+from flota.manager.access.redaction import shown
 from flota.manager.bootstrap import create_cluster, first_identity
 from flota.manager.clock import Clock, SystemClock, timestamp
 from flota.manager.control.event_summaries import summarize
@@ -15,6 +20,8 @@ from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.store.schema import StoreObject
 from flota.model.ids import new_id
+from flota.rpc.auth.rights import NEEDED
+from flota.rpc.handler_runner import InParts
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeRole, NodeState, PortConfig, TaskState
@@ -22,6 +29,27 @@ from flota.v1.types_pb2 import NodeRole, NodeState, PortConfig, TaskState
 READY, DOWN = NodeState.NODE_STATE_READY, NodeState.NODE_STATE_DOWN
 WORKER, MANAGER = NodeRole.NODE_ROLE_WORKER, NodeRole.NODE_ROLE_MANAGER
 RUNNING = TaskState.TASK_STATE_RUNNING
+S = TypeVar("S")
+
+
+def as_served(servicer: S) -> S:
+    """Redact the servicer's responses as the managers' servers do, for a test that calls its methods directly."""
+
+    def redacted(handler: Any) -> Any:
+        async def one(request: Any, context: Any) -> Any:
+            response = await handler(request, context)
+            return response if isinstance(response, InParts) else shown(response)
+
+        async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+            async with aclosing(handler(request, context)) as responses:
+                async for response in responses:
+                    yield shown(response)
+
+        return many if inspect.isasyncgenfunction(handler) else one
+
+    for name in {path.rpartition("/")[2] for path in NEEDED}.intersection(dir(servicer)):
+        setattr(servicer, name, redacted(getattr(servicer, name)))
+    return servicer
 
 
 class HeldProposer:
@@ -68,7 +96,7 @@ class ControlPlane:
         LocalProposer(self.store)
         self.members: list[MemberStatus] = []
         self.own_id = ""
-        self.control = Control(self.store, self.clock, self.random, lambda: self.members)
+        self.control = as_served(Control(self.store, self.clock, self.random, lambda: self.members))
 
     async def begin(self, hostname: str = "m1") -> str:
         """Initialize the swarm as `swarm init` does. Return the first node's id."""

@@ -139,11 +139,10 @@ async def test_a_client_labels_a_revision_whose_passwords_it_does_not_see(swarm)
     assert swarm.store.configs.get(made.id).spec.data == config.spec.data
 
 
-@pytest.mark.parametrize("user", ["viewer", "ben"])
 @pytest.mark.parametrize("text", ["", SHARE, SHARE.replace("hunter2", "guess")])
-async def test_a_plan_shows_no_password_and_confirms_no_guess_of_a_viewer(swarm, user, text):
+async def test_a_plan_shows_an_operator_no_password(swarm, text):
     await swarm.create("", "web", SHARE, "shop")
-    act_as(swarm, user)
+    act_as(swarm, "ben")
     asked = spec("web", text, "shop")
     request = stack_pb2.PlanStackRequest(name="shop", input={"spec": {"services": [asked]}})
     plan = str((await swarm.cluster.control.PlanStack(request, None)).plan)

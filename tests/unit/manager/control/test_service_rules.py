@@ -52,7 +52,7 @@ MISTAKES: list[tuple[str, str]] = [
         in_container('hostname: "{{.Task.Slo}}"'),
         "invalid hostname '{{.Task.Slo}}': it is not a valid template: can't evaluate field Slo; did you mean 'Slot'?",
     ),
-    (in_container('env: "A={{if}}"'), "invalid environment variable A '{{if}}': it is not a valid template: …"),
+    (in_container('env: "A={{if}}"'), "invalid environment variable 'A': it is not a valid template: …"),
     (in_container('mounts { type: TYPE_VOLUME source: "{{" target: "/a" }'), "invalid mount source '{{': it is not …"),
     (
         in_container(r'hostname: "a\n"'),

@@ -3,7 +3,9 @@
 import asyncio
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+from flota.manager.access.redaction import shown_to_caller
 from flota.manager.store import Transaction
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import NotFound
@@ -64,12 +66,10 @@ async def test_registry_credentials_are_not_shown(cluster: ControlPlane) -> None
 
 
 async def test_a_long_list_is_complete_and_does_not_block_the_event_loop(cluster: ControlPlane, tmp_path: Path) -> None:
-    tasks = [Task(id=f"t{number:04}", slot=number, desired_state=RUNNING) for number in range(5000)]
+    spec = {"container": {"registry_auth": "secret"}}
+    tasks = [Task(id=f"t{number:04}", slot=number, desired_state=RUNNING, spec=spec) for number in range(5000)]
     await cluster.store.batch([partial(Transaction.create, obj=task) for task in tasks])
-    server = local_server(tmp_path / "socket")
-    add_ControlServicer_to_server(cluster.control, server)
-    await server.start()
-    rounds = 0
+    rounds, seen = 0, set()
 
     async def somebody_else() -> None:
         nonlocal rounds
@@ -77,13 +77,19 @@ async def test_a_long_list_is_complete_and_does_not_block_the_event_loop(cluster
             rounds += 1
             await asyncio.sleep(0)
 
+    async def redact(part: Any) -> Any:
+        seen.add(rounds)
+        return await shown_to_caller(part)
+
+    server = local_server(tmp_path / "socket", redact=redact)
+    add_ControlServicer_to_server(cluster.control, server)
+    await server.start()
     async with local_channel(f"unix://{tmp_path}/socket") as channel:
         others = asyncio.create_task(somebody_else())
         request = ListTasksRequest(filters=ListFilters(desired_states=[RUNNING]))
-        answer = await cluster.control.ListTasks(request, None)
-        assert rounds >= 10
-        others.cancel()
         listed = await ControlStub(channel).ListTasks(request, timeout=60)
+        others.cancel()
     await server.stop(0)
     assert {task.id: task.slot for task in listed.tasks} == {task.id: task.slot for task in tasks}
-    assert answer.data == listed.SerializeToString()
+    assert len(seen) >= 10
+    assert not any(task.spec.container.registry_auth for task in listed.tasks)

@@ -14,6 +14,7 @@ from flota.v1.local_pb2 import CreateVolumeRequest
 from flota.v1.volumes_pb2 import CreateNodeVolumeRequest, ListNodeVolumesRequest, PruneNodeVolumesRequest
 from flota.worker.volumes import calls
 from flota.worker.volumes.store import Volumes
+from tests.unit.manager.control.cluster import as_served
 from tests.unit.manager.control.users import OPERATOR, copy, denied, spec, volume
 
 SHOP_OPERATOR = Caller(Kind.CALLER_USER, user="ben", serial="1", user_role=OPERATOR, stacks=frozenset(["shop"]))
@@ -56,7 +57,7 @@ async def test_an_operator_prunes_only_the_volumes_of_their_stacks(swarm, worker
 
 
 async def test_only_an_admin_reads_a_password_in_a_nodes_answers(swarm, worker):
-    manager = VolumeCalls(swarm.store, worker, SystemClock())
+    manager = as_served(VolumeCalls(swarm.store, worker, SystemClock()))
     options = {"type": "cifs", "device": "//nas/a", "o": "password=hunter2"}
     set_caller(LOCAL)
     request = CreateNodeVolumeRequest(node_id="w1", request={"name": "shop_share", "driver": {"options": options}})

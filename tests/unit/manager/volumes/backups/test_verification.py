@@ -13,6 +13,7 @@ from flota.specs.ownership import STACK
 from flota.v1.backups_pb2 import BackupLocation, BackUpResponse, BackupSnapshot, BackupStatus, VerifyRequest
 from flota.v1.objects_pb2 import RestoreTest
 from flota.v1.recovery_pb2 import Recovery
+from tests.unit.manager.control.cluster import as_served
 from tests.unit.manager.volumes.backups.swarm import Restores, in_virtual_time
 
 
@@ -105,6 +106,7 @@ async def test_only_an_admin_reads_the_password_in_a_backups_volume_options(swar
     await swarm.holder("w1", "data")
     await swarm.create(plan="to=nas,schedule=@daily,verify-command=count")
     location = BackupLocation(volume="data")
+    as_served(swarm.calls)
     for shown in ("hunter2", "(hidden)"):
         snapshots = [
             (await swarm.back_up()).snapshot,

@@ -1,0 +1,165 @@
+"""A stack's variables, configs, logs and default network stay with the users who may change it."""
+
+import asyncio
+
+import pytest
+
+from flota.manager.access.redaction import shown
+from flota.manager.logbroker.selection import limit_to_stacks
+from flota.manager.operations import networks, services
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
+from flota.specs.errors import SpecError
+from flota.specs.ownership import STACK
+from flota.specs.rules.git_sync import check_follow
+from flota.stacks.records import as_config, pack, unpack
+from flota.stacks.translation.exporting import export
+from flota.v1 import control_pb2 as api
+from flota.v1 import stack_pb2
+from flota.v1.following_pb2 import FollowedStack, FollowSpec
+from flota.v1.logs_pb2 import LogSelector
+from flota.v1.objects_pb2 import Config, Task
+from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec
+from flota.worker.logs.retention import Origin
+from tests.unit.manager.control.users import act_as, copy, denied, named, spec
+
+VARIABLES = "task { container { env: ['MODE=hunter2', 'UNSET'] pre_stop { command: 'true' env: 'MODE=hunter3' } } }"
+ON_FLOTA = "task { networks { target: 'flota' } }"
+
+
+async def read_as(swarm, user, name):
+    act_as(swarm, user)
+    return (await swarm.cluster.control.GetService(api.GetServiceRequest(service_id=name), None)).service
+
+
+@pytest.mark.parametrize(("stack", "readers"), [("shop", ["", "ann", "ben"]), ("bank", ["", "ann"]), ("", ["", "ann"])])
+async def test_only_those_who_may_change_a_stack_read_its_values(swarm, stack, readers):
+    service = await swarm.create("", "web", VARIABLES, stack)
+    content = pack(stack_pb2.StackRevision(stack=stack, services=[service.spec]))
+    revision = stack_pb2.StoredRevision(stack=stack, number=1, content=content)
+    stored = [
+        service,
+        Task(spec=service.spec.task, service_annotations=service.spec.annotations),
+        Config(spec=ConfigSpec(annotations=named("page", stack), data=b"hunter2")),
+        FollowedStack(name=stack, spec={"variables": {"MODE": "hunter2"}}),
+    ]
+    for user in ("viewer", "ben", "ann", ""):
+        act_as(swarm, user)
+        seen = [*map(shown, stored), unpack(shown(revision).content)]
+        assert {"hunter" in str(obj) for obj in seen} == {user in readers}, user
+
+
+async def test_a_viewer_reads_the_names_of_variables_and_the_rest_of_a_revision(swarm):
+    content = pack(stack_pb2.StackRevision(summary="1 created", services=[spec("web", VARIABLES, "shop")]))
+    act_as(swarm, "viewer")
+    revision = unpack(shown(as_config(stack_pb2.StoredRevision(stack="shop", number=1, content=content))).spec.data)
+    assert revision.summary == "1 created"
+    assert revision.services[0].task.container.env == ["MODE=(hidden)", "UNSET"]
+
+
+async def test_a_hidden_variable_keeps_its_value_when_it_is_written_back(swarm):
+    before = await swarm.create("", "web", VARIABLES, "shop")
+    read = (await read_as(swarm, "viewer", "web")).spec
+    act_as(swarm, "")
+    request = stack_pb2.PlanStackRequest(name="shop", input={"spec": {"services": [copy(read)]}})
+    assert "MODE" not in str(await swarm.cluster.control.PlanStack(request, None))
+    read.replicated.replicas = 3
+    assert (await swarm.do("ben", services.update_service, "web", read)).spec.task == before.spec.task
+    read.task.container.env[0] = "MODE=new"
+    assert (await swarm.do("ben", services.update_service, "web", read)).spec.task.container.env[0] == "MODE=new"
+
+
+async def test_a_hidden_value_without_a_stored_one_is_refused(swarm):
+    await swarm.create("", "web", VARIABLES, "shop")
+    read = (await read_as(swarm, "viewer", "web")).spec
+    read.annotations.name = "copy"
+    with pytest.raises(InvalidArgument, match="variable MODE is hidden: write its value"):
+        await swarm.do("", services.create_service, read)
+    with pytest.raises(InvalidArgument, match="variable OTHER is hidden"):
+        await swarm.update("", "web", "task { container { env: 'OTHER=(hidden)' } }")
+    act_as(swarm, "")
+    request = api.CreateConfigRequest(spec=ConfigSpec(annotations=named("page"), data=b"(hidden)"))
+    with pytest.raises(InvalidArgument, match="the content of config page is hidden"):
+        await swarm.cluster.control.CreateConfig(request, None)
+    with pytest.raises(SpecError, match="variable MODE is hidden"):
+        check_follow(FollowSpec(url="https://git.test/shop", branch="main", variables={"MODE": "(hidden)"}))
+
+
+@pytest.mark.parametrize(("user", "entry"), [("viewer", {"external": True}), ("ben", {"content": "hunter2"})])
+async def test_an_export_names_a_hidden_config_as_external(swarm, user, entry):
+    request = api.CreateConfigRequest(spec=ConfigSpec(annotations=named("shop_page", "shop"), data=b"hunter2"))
+    config = (await swarm.cluster.control.CreateConfig(request, None)).config
+    await swarm.create("", "shop_web", "task { container { configs { config_name: 'shop_page' } } }", "shop")
+    service = await read_as(swarm, user, "shop_web")
+    made = export("shop", [service.spec], {one.id: one for one in swarm.store.networks}, {"shop_page": shown(config)})
+    (exported,) = made.tree["configs"].values()
+    assert entry.items() <= exported.items()
+
+
+@pytest.mark.parametrize(("user", "refusal"), [("viewer", "role operator"), ("ben", "not the stack"), ("ann", None)])
+async def test_a_plan_needs_the_right_to_change_the_stack(swarm, user, refusal):
+    await swarm.create("", "web", VARIABLES, "bank")
+    act_as(swarm, user)
+    request = stack_pb2.PlanStackRequest(name="bank", input={"spec": {"services": [spec("web", "", "bank")]}})
+    with denied(refusal):
+        assert "hunter2" in str(await swarm.cluster.control.PlanStack(request, None))
+
+
+@pytest.mark.parametrize(("stack", "readers"), [("shop", ["viewer", "ann", "ben"]), ("bank", ["viewer", "ann"])])
+async def test_a_user_with_stacks_reads_only_their_logs(swarm, stack, readers):
+    service = await swarm.create("", "web", "", stack)
+    await swarm.cluster.put(Task(id="t1", service_id=service.id))
+    await swarm.cluster.put(Task(id="t2", service_id="removed", service_annotations=service.spec.annotations))
+    followed = FollowedStack(name=stack, status={"build_output": ["a line"]})
+    for user in ("viewer", "ann", "ben"):
+        caller = act_as(swarm, user)
+        for ids in ({"service_ids": [service.id]}, {"task_ids": ["t1"]}, {"task_ids": ["t2"]}):
+            with denied(None if user in readers else "may read only the logs of shop: the service web is of the stack"):
+                limit_to_stacks(LogSelector(**ids), caller, swarm.store)
+        for name in ({"service_name": "old"}, {"stack": stack}, {"task_name": "old.1"}):
+            selector = LogSelector(only_stacks=["bank"], **name)
+            limit_to_stacks(selector, caller, swarm.store)
+            assert Origin("t3", "s3", "old", stack, 1).is_named_by(selector) == (user in readers)
+        assert bool(shown(followed).status.build_output) == (user in readers)
+
+
+async def test_a_node_of_the_previous_release_gets_no_name_but_the_users_stack(swarm):
+    node = copy(swarm.cluster.node("m1"))
+    node.description.engine.version = "0.10.0"
+    await swarm.cluster.put(node)
+    own, other = (LogSelector(service_name=name, stack=name, task_name=name) for name in ("shop", "bank"))
+    limit_to_stacks(own, act_as(swarm, "ben"), swarm.store)
+    assert own == LogSelector(stack="shop", only_stacks=["shop"])
+    limit_to_stacks(other, act_as(swarm, "viewer"), swarm.store)
+    with pytest.raises(FailedPrecondition, match="name your stack in place of bank"):
+        limit_to_stacks(other, act_as(swarm, "ben"), swarm.store)
+
+
+def networks_of(swarm, name):
+    attachments = swarm.cluster.service(name).spec.task.networks
+    return [swarm.store.networks.get(one.target).spec.annotations.name for one in attachments]
+
+
+async def test_a_new_service_of_a_user_with_stacks_joins_the_network_of_its_stack(swarm):
+    await asyncio.gather(swarm.create("ben", "web"), swarm.create("ben", "db"), swarm.create("cy", "blog_web"))
+    await swarm.create("ann", "other", "", "shop")
+    found = [networks_of(swarm, name) for name in ("web", "db", "blog_web", "other")]
+    assert found == [["shop_default"], ["shop_default"], ["blog_default"], ["flota"]]
+    assert swarm.store.networks.by_name("shop_default").spec.annotations.labels == {STACK: "shop"}
+    await swarm.do("ben", services.update_service, "web", spec("web"))
+    assert networks_of(swarm, "web") == ["shop_default"]
+
+
+async def test_a_service_that_an_admin_has_attached_stays_on_the_default_network(swarm):
+    with pytest.raises(PermissionDenied, match=r"the network flota is of no stack .*ask an admin"):
+        await swarm.create("ben", "web", ON_FLOTA)
+    await swarm.create("", "web", ON_FLOTA, "shop")
+    for text in (ON_FLOTA + VARIABLES, ""):
+        await swarm.do("ben", services.update_service, "web", spec("web", text))
+        assert networks_of(swarm, "web") == ["flota"]
+    assert swarm.store.networks.by_name("shop_default") is None
+
+
+async def test_a_foreign_network_does_not_pass_for_the_stacks_own(swarm):
+    await swarm.do("", networks.create_network, NetworkSpec(annotations=named("shop_default")))
+    with pytest.raises(AlreadyExists, match="shop_default"):
+        await swarm.create("ben", "web")
