@@ -57,6 +57,8 @@ def deploy_changes(
     revision.sharing.update(plan.sharing)
     revision.warnings.extend(storable(stack.warnings))
     revision.lists_warnings = True
+    revision.unapplied.update(stack.unapplied)
+    revision.lists_unapplied = stack.lists_unapplied
     record = StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision))
     if len(record.revision) + _REVISION_HEAD >= MAX_BYTES:
         record.ClearField("revision")

@@ -1,7 +1,8 @@
 """Loads a stack's edited Compose source, without the variables and files of the machine that deployed it. Pure.
 
-A service's image and variables, and the content of a secret or config, keep their deployed values if their text is
-unchanged. Any other use of those variables or files is refused, and never replaced by a default.
+A service's image, variables and seccomp profile, and the content of a secret or config, keep their deployed values if
+their text is unchanged.
+Any other use of those variables or files is refused, and never replaced by a default.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack, StackState
 from flota.stacks.source import HIDDEN, source_of
 from flota.stacks.translation.names import IMAGE, check_stack_name, scoped
+from flota.stacks.translation.protections import profile_path
 from flota.stacks.translation.stack import translate
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StackSource
@@ -187,6 +189,7 @@ class _Completer:
             if (spec := self._specs.get(scoped(self._name, key))) is not None:
                 self._keep_image(key, service, location, spec)
                 self._keep_environment(key, service, spec)
+                self._keep_profile(key, service, spec)
         for section in ("secrets", "configs"):
             for key, entry, location in _entries(tree, section):
                 self._keep_content(section, key, entry, location)
@@ -246,6 +249,13 @@ class _Completer:
             service.drop("env_file")
         if variables:
             service.put("environment", variables)
+
+    def _keep_profile(self, key: str, service: Map, spec: ServiceSpec) -> None:
+        options, profile = service.get("security_opt"), spec.task.container.seccomp_profile
+        if profile and isinstance(options, Items) and self._is_unchanged("services", key, "security_opt"):
+            for index, option in enumerate(map(str, options)):
+                if profile_path([option]) is not None:
+                    options[index] = _literal(f"seccomp={profile}")
 
     def _keep_content(self, section: str, key: str, entry: Map, location: SourceLocation) -> None:
         """Make an unchanged secret or config with unknown content an external reference to its deployed version."""

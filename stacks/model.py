@@ -64,6 +64,8 @@ class Stack:
     locations: dict[str, FileLocation] = field(default_factory=dict)
     explicit_restarts: list[str] = field(default_factory=list)
     unnamed_replicas: set[str] = field(default_factory=set)
+    unapplied: dict[str, str] = field(default_factory=dict)
+    lists_unapplied: bool = True
     # The revision that a rollback restores. Its names are those of exact versions.
     restored: StackRevision | None = None
 
@@ -108,6 +110,7 @@ class Stack:
         stack.locations = dict(spec.locations)
         stack.explicit_restarts = list(spec.explicit_restarts)
         stack.unnamed_replicas = set(spec.unnamed_replicas)
+        stack.unapplied, stack.lists_unapplied = dict(spec.unapplied), spec.lists_unapplied
         stack.additions = dict(spec.additions)
         stack.source = spec.compose if spec.HasField("compose") else None
         return stack
@@ -126,6 +129,8 @@ class Stack:
             locations=self.locations,
             explicit_restarts=self.explicit_restarts,
             unnamed_replicas=sorted(self.unnamed_replicas),
+            unapplied=self.unapplied,
+            lists_unapplied=self.lists_unapplied,
             additions=self.additions,
             compose=self.source,
         )

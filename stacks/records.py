@@ -134,12 +134,15 @@ def next_revision(draft: bytes, past: Sequence[StoredRevision], summary: str, no
     newest = unpack(past[0].content) if past else None
     if newest is not None and not summary and _is_same(newest, revision):
         same = copy.deepcopy(past[0])
-        details = ("versions", "pinned_versions", "sharing", "single_replicas")
+        details = ("versions", "pinned_versions", "sharing", "single_replicas", "unapplied", "lists_unapplied")
         if any(getattr(newest, name) != getattr(revision, name) for name in details):
             newest.single_replicas[:] = revision.single_replicas
             newest.versions[:] = revision.versions
             newest.pinned_versions[:] = revision.pinned_versions
             newest.sharing.update(revision.sharing)
+            newest.unapplied.clear()
+            newest.unapplied.update(revision.unapplied)
+            newest.lists_unapplied = revision.lists_unapplied
             same.content = pack(newest)
         if source is not None:
             same.compose.CopyFrom(source)
@@ -167,6 +170,7 @@ def stack_of(name: str, revision: StackRevision) -> Stack:
     stack = Stack(name, list(revision.services), list(revision.networks), external=external, restored=revision)
     single = {spec.annotations.name for spec in revision.services if spec.replicated.replicas == 1}
     stack.unnamed_replicas = single.difference(revision.single_replicas)
+    stack.unapplied, stack.lists_unapplied = dict(revision.unapplied), revision.lists_unapplied
     return stack
 
 

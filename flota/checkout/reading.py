@@ -44,8 +44,6 @@ from flota.v1.types_pb2 import Mount
 
 # Transient errors, which the commit did not cause.
 _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED)
-# The maximum number of unset variables that an error lists.
-_MAX_NAMED = 8
 _BUILD_FAILED = "the build failed: "
 
 
@@ -201,12 +199,11 @@ def _files(request: ReadCommitRequest, checkout: Checkout) -> tuple[list[str], l
 
 
 def check_variables(request: ReadCommitRequest, unset: Mapping[str, str]) -> None:
-    """Raise ClientError for unset variables. Deploys from git are unattended, so nobody would read a warning."""
+    """Raise ClientError for newly unset variables, before an image is built."""
     refused = sorted(set(unset) - set(request.allowed_unset))
     if request.checks_variables and refused:
-        places = "; ".join(f"{unset[name]}: the variable {name} is not set" for name in refused[:_MAX_NAMED])
-        more = f"; and {len(refused) - _MAX_NAMED} more" if len(refused) > _MAX_NAMED else ""
-        raise ClientError(f"{places}{more} (set it with `stack follow --env` or `--env-secret`, or give a default)")
+        places = "; ".join(f"{unset[name]}: the variable {name} is not set" for name in refused)
+        raise ClientError(f"{places} (set it with `stack follow --env` or `--env-secret`, or write ${{NAME:-}})")
 
 
 def _load(
@@ -268,6 +265,7 @@ def _load(
     confidential = {name: value for name, value in variables.items() if name not in request.spec.variables}
     warnings += exposed_values(stack, confidential)
     stack.warnings = [Finding.of(text).edited(public) for text in (*warnings, *stack.warnings)]
+    stack.unapplied = {key: public(text) for key, text in stack.unapplied.items()}
     for location in stack.locations.values():
         location.file = public(location.file)
     if not stack.services:

@@ -16,6 +16,7 @@ from flota.rpc.errors import reason_of
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.sharing import shared_with
 from flota.specs.versions import File, full_name, kind_of, owner_of
+from flota.specs.volumes.writers import external_volumes
 from flota.stacks import unnamed
 from flota.stacks.last_deploys import NAMED_SHARING, DockerDeploy, LastDeploys
 from flota.stacks.model import StackState
@@ -24,11 +25,13 @@ from flota.stacks.records import REVISION, from_config
 from flota.stacks.successors import Former, inherit
 from flota.stacks.translation.names import IMAGE
 from flota.v1.control_pb2 import (
+    CheckChangesRequest,
     CreateServiceRequest,
     CreateServiceResponse,
     ListConfigsRequest,
     ListFilters,
     ListServicesRequest,
+    UpdateServiceRequest,
 )
 from flota.v1.objects_pb2 import Config, Secret, Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -90,6 +93,7 @@ async def create(call: Call, given: Fields, request: CreateServiceRequest) -> Cr
     request.awaits_former_writer = name in refused or not _is_deploy(call, given, request.spec)
     refused.discard(name)
     try:
+        await check_external_volumes(call, given, request, ServiceSpec())
         return await call.backend.control.CreateService(request)
     except grpc.aio.AioRpcError as error:
         if reason_of(error) is Reason.FORMER_WRITER:
@@ -104,6 +108,19 @@ def note_deployed(call: Call, spec: ServiceSpec) -> list[str]:
         return []
     known.add(spec.annotations.name)
     return sorted(known)
+
+
+async def check_external_volumes(
+    call: Call, given: Fields, request: CreateServiceRequest | UpdateServiceRequest, stored: ServiceSpec
+) -> None:
+    """If the request is a deploy, have the leader refuse a new mount of an external volume that exists nowhere."""
+    if _is_deploy(call, given, request.spec) and external_volumes(request.spec) - external_volumes(stored):
+        check = CheckChangesRequest(from_file=True)
+        if isinstance(request, CreateServiceRequest):
+            check.changes.add(create_service=request)
+        else:
+            check.changes.add(update_service=request)
+        await call.backend.control.CheckChanges(check)
 
 
 async def check_not_handed_back(call: Call, annotations: Annotations) -> None:

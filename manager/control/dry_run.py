@@ -10,6 +10,7 @@ from flota.manager.control.services import create_as_requested, findings_of, upd
 from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import shared_volumes
+from flota.manager.homes.preflight import external_volumes
 from flota.manager.operations import Operation, networks, secrets_and_configs, services
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
@@ -44,6 +45,8 @@ class Checking(ControlBase):
                 return CheckChangesResponse()
             changes = changes_in(tx)
             await _check_data_kept(tx, request, changes)
+            if request.from_file:
+                await _check_external_volumes(tx, op, changes)
             if len(changes) == len(request.changes) == 1:
                 findings = await findings_of(tx, op, changes[0], request.changes[0].update_service)
             else:
@@ -66,6 +69,13 @@ async def _check_data_kept(tx: Transaction, request: CheckChangesRequest, change
         if why := why or shared_volumes.refusal(before, after, tx):
             raise _named(FailedPrecondition(why), "service", after.spec.annotations.name)
         await asyncio.sleep(0)
+
+
+async def _check_external_volumes(tx: Transaction, op: Operation, changes: Sequence[Change]) -> None:
+    before = [change.before.spec for change in changes if change.before is not None]
+    after = [change.after.spec for change in changes if change.after is not None]
+    if refusal := (await external_volumes.judge(after, before, tx, op.volumes_on)).refusal:
+        raise FailedPrecondition(refusal)
 
 
 def _named(error: FlotaError, kind: str, name: str) -> FlotaError:

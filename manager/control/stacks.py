@@ -13,7 +13,7 @@ from flota.manager.control.hand_backs import check_not_handed_back
 from flota.manager.controllers.stacks import evidence, history, lock, members, queues, release
 from flota.manager.controllers.stacks.admission import Submission, started_by
 from flota.manager.controllers.stacks.findings import of_deploy
-from flota.manager.controllers.stacks.planning import first_refusal, make_plan
+from flota.manager.controllers.stacks.planning import make_plan, refusal_of
 from flota.manager.store import WatchClosed, Watcher
 from flota.model.ids import new_id
 from flota.rpc.auth.callers import current_caller
@@ -26,7 +26,6 @@ from flota.rpc.errors import (
     Unavailable,
 )
 from flota.specs.findings import by_severity, to_message
-from flota.stacks.changes import deploy_changes
 from flota.v1 import stack_pb2 as api
 
 _Request = api.ApplyStackRequest | api.RollbackStackRequest | api.RemoveStackRequest
@@ -116,7 +115,7 @@ class Stacks(ControlBase):
             check_stack(op.caller_in(await op.trial()), request.name)
             planned = await make_plan(self._store, op, request.name, request.input)
             tx = await op.trial()
-            refusal = await first_refusal(tx, op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack))
+            refusal = await refusal_of(tx, op, planned)
             if refusal is None:
                 findings = await of_deploy(self._store, tx, op, planned)
             else:

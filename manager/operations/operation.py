@@ -11,6 +11,7 @@ from flota.manager.access.audit import Action, Audit
 from flota.manager.access.owners import current_rights
 from flota.manager.clock import Clock
 from flota.manager.homes.preflight.bind_sources import CheckTask
+from flota.manager.homes.preflight.external_volumes import VolumesOn
 from flota.manager.operations.full_disk import DiskFull, refuse_growth
 from flota.manager.operations.image_pins import Registry, pin_all, resolve
 from flota.manager.operations.reference_locks import Claim, Claims
@@ -49,6 +50,7 @@ class Operations:
     # Whether no reachable node has the image with this id, digest or full name. False while that is uncertain.
     is_image_lost: Callable[[str], bool] = lambda reference: False
     check_task: CheckTask | None = None
+    volumes_on: VolumesOn | None = None
     # Whether Docker on the node with this id runs this project, which was handed back to it.
     docker_runs_project: Callable[[str, str], Awaitable[bool]] | None = None
     # Starts fetching the images of a deploy's scheduled jobs, and returns a function that gives the warnings.
@@ -79,7 +81,7 @@ class Operation:
         self._shared, self._store, self._caller = shared, shared.store, caller
         self.claim, self.claims, self.rng = claim, shared.claims, shared.rng
         self.manager_addresses = shared.manager_addresses
-        self.check_task = shared.check_task
+        self.check_task, self.volumes_on = shared.check_task, shared.volumes_on
         self.is_image_lost = shared.is_image_lost
         self.proofs: Proofs = {}
         # Images whose optional signature check failed.

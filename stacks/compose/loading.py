@@ -67,6 +67,8 @@ class Project:
     passed_over: list[str] = field(default_factory=list)
     # The services that no profile enables, not finalized. Other services may be built from their images.
     disabled: dict[str, Map] = field(default_factory=dict)
+    # The folder at which relative paths start.
+    folder: str = "."
 
     @property
     def name(self) -> str:
@@ -144,7 +146,7 @@ def load(
                     name_built_images(tree, stack)
         except ComposeError as error:
             raise explained(error, loader.unset) from None
-    return Project(tree, values, loader.unset, [*notes, *passed_over], disabled)
+    return Project(tree, values, loader.unset, [*notes, *passed_over], disabled, folder)
 
 
 def explained(error: ComposeError, unset: Mapping[str, Place]) -> ComposeError:

@@ -15,6 +15,7 @@ from flota.specs.syntax.security_options import security_options
 from flota.stacks.compose.tree import Map
 from flota.stacks.translation.gpus import is_gpu, overridden_gpus
 from flota.stacks.translation.locations import place_of
+from flota.stacks.translation.protections import is_seccomp
 from flota.stacks.translation.scheduling import SPREAD_OVER_NODES
 
 _MACHINE = "it applies only to standalone containers"
@@ -127,7 +128,8 @@ def _found(tree: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
             if key in service and not service[key]:
                 yield name, f"{key}: []", "the image's value is used, because a task cannot clear it"
         for option in security_options(service.get("security_opt", ())).unknown:
-            yield name, f"security_opt: {option}", _KERNEL
+            if not is_seccomp(option):
+                yield name, f"security_opt: {option}", _KERNEL
         for attachment in service.get("networks", {}).values():
             for key in attachment:
                 if key in _ATTACHMENT_KEYS:

@@ -40,6 +40,7 @@ from flota.stacks.translation.locations import located, locations
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
 from flota.stacks.translation.objects import config_spec, network_spec, secret_spec
 from flota.stacks.translation.ordering import CONDITIONS, Cycle, in_order
+from flota.stacks.translation.protections import add_protections
 from flota.stacks.translation.scheduling import set_deploy
 from flota.stacks.translation.spec_errors import SERVICE, refusing
 from flota.v1.specs_pb2 import ServiceSpec
@@ -97,6 +98,7 @@ def _translate(project: Project, name: str) -> Stack:
             # In a deploy, the leader warns of this.
             stack.warnings.append(Finding(why, Severity.HINT, service=key))
     _add_objects(stack, project, top)
+    add_protections(stack, project)
     collect_additions(stack, services, location)
     return stack
 

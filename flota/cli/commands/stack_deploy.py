@@ -101,6 +101,8 @@ async def deploy(
     stack = load_stack(
         files, env_files, profiles, name, building=building, preview=preview, shipping=shipping, storage_of=storage_of
     )
+    if not plan:
+        await actions.check_applied(session, stack)
     shown = warn_of_files(stack.warnings)
     source = ", ".join(files)
     options = Options(

@@ -63,7 +63,7 @@ async def _refusals_of_deploy(machine: RealMachine) -> list[str]:
 
 
 def _as_prepared(plan: Plan) -> Stack:
-    """Return a copy of the stack that does not depend on the networks which the take-over will create."""
+    """Return a copy of the stack that does not depend on the networks and volumes which the take-over will create."""
     original = plan.facts.stack
     stack = replace(original, services=copy.deepcopy(original.services))
     stack.external = [(kind, name) for kind, name in stack.external if kind != "network" or name not in plan.networks]
@@ -71,4 +71,8 @@ def _as_prepared(plan: Plan) -> Stack:
     for spec in created:
         spec.annotations.labels[STACK] = stack.name
     stack.networks = [*stack.networks, *created]
+    for service in stack.services:
+        for mount in service.task.container.mounts:
+            if mount.source in plan.data.copies:
+                mount.volume_labels[STACK] = stack.name
     return stack

@@ -19,7 +19,7 @@ from flota.client.image_pins import keep_mounts_pinned, pin_all
 from flota.client.registry_auth import credentials_for
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
-from flota.client.stacks.inventory import inventory, services_of
+from flota.client.stacks.inventory import inventory, judged, services_of
 from flota.client.stacks.large import deploy as large
 from flota.client.stacks.large.deploy_lock import who
 from flota.client.stacks.progress import RunWatcher
@@ -69,6 +69,7 @@ async def deploy(
     """Deploy `stack`, and wait until it has converged unless detached."""
     reporter = reporter or SessionReporter(session)
     await check_not_handed_back(session, stack.name)
+    await check_applied(session, stack)
     for finding in (*_of_files(stack), *await left_in_docker(session, stack)):
         reporter.warn_once(finding)
     await check_external(session, stack, "is declared as external")
@@ -238,6 +239,12 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
     )
     keep_mounts_pinned(pinned.services, existing)
     return pinned, warnings
+
+
+async def check_applied(session: Session, stack: Stack) -> None:
+    """Raise Refused if the files newly ask for what no deploy can apply. The leader would too, but after any builds."""
+    if stack.unapplied and (refusal := (await judged(session, stack, await inventory(session, stack.name))).refusal):
+        raise Refused(f"{refusal}; nothing of stack {stack.name} was changed")
 
 
 async def check_external(session: Session, stack: Stack, why: str) -> None:

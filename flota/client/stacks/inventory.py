@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from flota.client.errors import Missing
 from flota.model.command_lines import shell_words
 from flota.model.stack_records import is_record
-from flota.stacks.model import StackState
+from flota.stacks.model import Stack, StackState
 from flota.stacks.records import from_config, unpack
 from flota.stacks.translation.names import NAMESPACE
+from flota.stacks.unapplied import LastRevisions, Verdict, judge
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -74,6 +75,15 @@ async def inventory(session: Session, name: str) -> Inventory:
         {config.spec.annotations.name: config for config in configs.configs if not is_record(config)},
         revisions=sorted(filter(None, map(from_config, configs.configs)), key=lambda each: -each.number),
     )
+
+
+async def judged(session: Session, stack: Stack, existing: StackState) -> Verdict:
+    """Return what a deploy of `stack` would not apply, as far as a client can tell."""
+    from flota.v1.stack_pb2 import GetStackRequest
+
+    request = GetStackRequest(name=stack.name, with_revisions=True, with_source=bool(stack.unapplied))
+    past = (await session.control.GetStack(request)).revisions
+    return judge(stack, existing, LastRevisions.before(stack, existing, past))
 
 
 async def tasks_of(session: Session, service_ids: list[str]) -> list[Task]:

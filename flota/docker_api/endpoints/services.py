@@ -157,6 +157,8 @@ async def update(call: Call) -> web.StreamResponse:
         warnings += _take_login(call, request.spec)
         stack_deploys.note_deployed(call, request.spec)
     with deploy_progress.writing(call, request.spec.annotations.name):
+        if not request.rollback:
+            await stack_deploys.check_external_volumes(call, given, request, stored.service.spec)
         done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)
     return answer({"Warnings": [*warnings, *done.warnings] or None})

@@ -5,6 +5,7 @@ See docs/reference/volumes.md.
 
 from collections.abc import Iterable, Mapping
 
+from flota.specs.ownership import STACK
 from flota.specs.services.replicas import max_replicas
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
@@ -29,6 +30,12 @@ def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
         and mount.volume_driver.options.get("type") != "tmpfs"
         and _is_lasting(mount.source)
     ]
+
+
+def external_volumes(spec: ServiceSpec) -> set[str]:
+    """Return the fixed names of the volumes that the service's file calls `external`. They lack the stack's label."""
+    mounts = (one for one in lasting_volumes(spec.task.container.mounts) if not one.volume_driver.options)
+    return {one.source for one in mounts if STACK not in one.volume_labels and "{{" not in one.source}
 
 
 def plain_volumes(spec: ServiceSpec, swarm: ClusterSpec | None) -> list[Mount]:

@@ -26,6 +26,9 @@ def content_of(read: ReadCommitResponse) -> str:
     # These fields contain line numbers, which even a new comment changes.
     for field in ("warnings", "notes", "locations"):
         content.ClearField(field)
+    content.unapplied.update(dict.fromkeys(content.unapplied, ""))
+    # The digests that earlier releases have stored lack it.
+    content.ClearField("lists_unapplied")
     for spec in content.services:
         spec.task.container.registry_auth = ""
     images = repr(sorted(read.built.items())).encode()

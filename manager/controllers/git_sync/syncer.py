@@ -48,6 +48,7 @@ from flota.specs.versions import (
 )
 from flota.stacks.difference import Baseline, still_different
 from flota.stacks.orphaned_data import deployed_storage
+from flota.stacks.unapplied import LastRevisions, variables_among
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest, ReadCommitResponse
 from flota.v1.releases_pb2 import SOURCE_FAULT_DISK_FULL, SOURCE_FAULT_REGISTRY_LOGIN, SOURCE_FAULT_UNSPECIFIED
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput, RunOptions, StackRun, StackSpec
@@ -237,6 +238,9 @@ class StackSyncer:
             request.shared_images.update({key: ",".join(by) for key, by in shared_images(tx, stacks).items()})
         request.checks_variables = status.checks_variables or not status.commit
         request.allowed_unset.extend(status.unset_variables)
+        if not status.commit:
+            last = await asyncio.to_thread(LastRevisions, history.revisions(self._store, stack.name))
+            request.allowed_unset.extend(variables_among(last.keys))
         services = self._store.services.by("stack", stack.name)
         request.storage.CopyFrom(deployed_storage(stack.name, services, self._store.nodes))
         if is_mixed(self._store.nodes):

@@ -96,6 +96,8 @@ class Submission:
         if run is None:
             return
         planned = await self._plan(given, logins)
+        if planned.refusal:
+            raise FailedPrecondition(f"{planned.refusal}; {self._nothing_changed}")
         if plan_digest and plan_digest != planned.plan.digest:
             raise FailedPrecondition(f"the plan has changed since it was shown; {self._nothing_changed}")
 

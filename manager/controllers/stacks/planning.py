@@ -9,7 +9,7 @@ from functools import partial
 from typing import TypeVar
 
 from flota.manager.access.permissions import is_admin, may_read_secret
-from flota.manager.controllers.stacks import network_modes, rotations
+from flota.manager.controllers.stacks import file_guard, network_modes, rotations
 from flota.manager.controllers.stacks.added_names import withhold_names
 from flota.manager.controllers.stacks.credentials import add_credentials, without_passwords
 from flota.manager.controllers.stacks.data_guard import check_data_kept
@@ -38,7 +38,7 @@ from flota.specs.versions import (
     name_of,
 )
 from flota.stacks.additions import apply_additions, withhold_host_network
-from flota.stacks.changes import WRITES, with_hint
+from flota.stacks.changes import WRITES, deploy_changes, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
@@ -64,6 +64,8 @@ class Planned:
     warnings: list[str]
     # Whether this is a rollback to a revision that was deployed completely. See StackChange.has_run.
     has_run: bool = False
+    # Why the deploy is refused, if it would not apply its files.
+    refusal: str = ""
 
 
 @dataclass(frozen=True)
@@ -165,11 +167,13 @@ class _Planner:
     async def deploy(self, *, prunes: bool, since: Baseline | None) -> Planned:
         """Plan the deploy of files or of a commit."""
         await asyncio.to_thread(network_modes.check, self.stack, self.state, revisions(self.store, self.stack.name))
+        refusal = await file_guard.judge(self.store, self.op, self.stack, self.state)
         resolution = rotations.resolve_external(self.store, self._caller, self.stack, self.state)
         rules = partial(plan, prune=prunes, since=since, undoes_additions=since is not None and since.undoes_drift)
         made = await self._plan(rules, replace(self.state, converts_to_jobs=True), resolution)
-        await self._check_data(made, is_rollback=False)
-        return Planned(self.stack, self.state, made, self.warnings)
+        if not refusal:
+            await self._check_data(made, is_rollback=False)
+        return Planned(self.stack, self.state, made, self.warnings, refusal=refusal)
 
     async def roll_back(self, revision: int) -> Planned:
         """Plan a user's rollback, which also takes followed images back."""
@@ -328,6 +332,13 @@ def _check(stack: Stack) -> None:
                     check(spec)
             except FlotaError as error:
                 raise type(error)(f"{kind} {name}: {error}") from None
+
+
+async def refusal_of(tx: Transaction, op: Operation, planned: Planned) -> Refusal | None:
+    """Return why the plan would be refused. If it would not be, `tx` has its changes afterwards."""
+    if planned.refusal:
+        return Refusal("stack", planned.stack.name, FailedPrecondition(planned.refusal))
+    return await first_refusal(tx, op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack))
 
 
 async def first_refusal(tx: Transaction, op: Operation, changes: Sequence[StackChange]) -> Refusal | None:

@@ -9,10 +9,9 @@ from flota.model.command_lines import shell_words
 from flota.model.task_states import is_replica
 from flota.specs.findings import EXTERNAL_VOLUME_MISSING, Finding
 from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.swaps import summarized, swapped_volumes
-from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, plain_volumes
+from flota.specs.volumes.writers import external_volumes, is_global, is_only_writer, lasting_volumes, plain_volumes
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -95,14 +94,15 @@ def separate_homes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> I
         )
 
 
-def missing_external(spec: ServiceSpec, tables: ReadTables) -> Iterator[str]:
-    """Yield a warning for each external volume of a stack's service that no node has.
+def is_unknown(name: str, tables: ReadTables) -> bool:
+    """Whether no node has reported the volume, and it has no home."""
+    return not tables.nodes.by("volume", name) and not tables.volume_homes.by("name", name)
 
-    External volumes are recognized by their missing stack label.
-    """
-    mounts = lasting_volumes(spec.task.container.mounts)
-    for name in sorted({one.source for one in mounts if STACK not in one.volume_labels and "{{" not in one.source}):
-        if not tables.nodes.by("volume", name) and not tables.volume_homes.by("name", name):
+
+def missing_external(spec: ServiceSpec, tables: ReadTables) -> Iterator[str]:
+    """Yield a warning for each external volume that no node has, where external_volumes.py lets the deploy pass."""
+    for name in sorted(external_volumes(spec)):
+        if is_unknown(name, tables):
             yield Finding(
                 f"no node has the external volume {name}, so it will be created empty",
                 remedy="check its name with `flota volume ls`, or remove `external: true`",

@@ -68,9 +68,10 @@ VARIABLE_UNSET = Code(
     "variable-unset",
     "deploy",
     WARNING,
-    meaning="A followed stack runs with an empty value for a variable that is not set. It already did before 0.3.0; "
-    "any other unset variable fails its commit.",
-    remedy="Run `flota stack follow` again with `--env` or `--env-secret`, or give the variable a default in the file.",
+    meaning="A stack runs with an empty value for a variable that is not set. An earlier release has accepted that; "
+    "any other unset variable fails a deploy or commit.",
+    remedy="Set the variable, or give it a default in the file: `${NAME:-}` allows an empty value. Then deploy again. "
+    "A followed stack gets its variables from `flota stack follow` with `--env` or `--env-secret`.",
     short_id=True,
 )
 

@@ -1,5 +1,6 @@
 """The NodeVolumes service on the leader. It forwards each call to the named node."""
 
+from collections.abc import Collection
 from typing import Any
 
 from flota.manager.access.permissions import check_stack, known_stacks
@@ -93,6 +94,12 @@ def _node(node_id: str) -> str:
     if not node_id:
         raise InvalidArgument("node_id is missing: which node?")
     return node_id
+
+
+async def volumes_on(nodes: NodeCalls, node_id: str, names: Collection[str]) -> list[str]:
+    """Ask a node which of these volumes it has. Raises FlotaError."""
+    answer = await nodes.ask(node_id, f"{_SERVICE}ListVolumes", ListVolumesRequest(names=names), ListVolumesResponse)
+    return [volume.name for volume in answer.volumes]
 
 
 async def docker_runs_project(nodes: NodeCalls, node_id: str, project: str) -> bool:

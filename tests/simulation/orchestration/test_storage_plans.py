@@ -309,16 +309,6 @@ async def test_replicas_of_an_earlier_release_stay_together_or_apart(is_spread):
         assert not await problems(world, "volume-split")
 
 
-@pytest.mark.parametrize("exists", [True, False])
-@on_virtual_time
-async def test_a_missing_external_volume_is_a_warning_of_the_commit(exists):
-    async with swarm() as world:
-        await report(world, min(world.agents), "old" if exists else "other")
-        await world.follow(file("a: {external: true, name: old}, b: {}", db="volumes: [a:/a, b:/b]"))
-        assert world.state == ("synced", "c1")
-        assert ["external volume old" in one for one in world.status.warnings] == [True] * (not exists)
-
-
 @on_virtual_time
 async def test_a_deploy_warns_of_the_nodes_that_lack_a_new_bind_source():
     async with swarm() as world:

@@ -155,3 +155,15 @@ def test_a_stacks_removal_keeps_external_objects_that_were_made_by_hand(docker, 
         done = flota("stack", "rm", "shop")
         assert ("secret shop_key is kept" in done.err, "config shop_site is kept" in done.err) == (True, True)
         assert [one.spec.annotations.name for one in (*store.secrets, *store.configs)] == ["shop_key", "shop_site"]
+
+
+def test_a_deploy_is_refused_a_missing_external_volume(docker: Docker) -> None:
+    def create(name: str, options: dict, **task: str) -> str:
+        mounts = [{"Type": "volume", "Source": f"{name}-data", "Target": "/data", "VolumeOptions": options}]
+        template = {"ContainerSpec": {"Image": "app", "Mounts": mounts}, **task}
+        body = {"Name": name, "Labels": {STACK: "shop", "com.docker.stack.image": "app"}, "TaskTemplate": template}
+        return docker.send("POST", "/services/create", body).get("message", "")
+
+    assert "the external volume typo-data exists on no node" in create("typo", {})
+    assert not create("own", {"Labels": {STACK: "shop"}})
+    assert not create("no-deploy", {}, Runtime="container")

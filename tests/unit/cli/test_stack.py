@@ -538,3 +538,25 @@ def test_lint(flota: Flota, tmp_path: Path) -> None:
         f"{wrong}:2:", f"{wrong}:3:", f"{wrong}:4:",
     ]  # fmt: skip
     assert flota("stack", "lint", "-c", str(good), "--ignore", "nope").status == 125
+
+
+@pytest.mark.usefixtures("either_engine")
+@pytest.mark.parametrize(
+    ("keys", "top", "refusal"),
+    [
+        ("user: '${WHO}', working_dir: '/${WHERE}'", "", "WHERE is not set; "),
+        ("", "networks: {default: {internal: true}}", "cannot become internal"),
+        ("volumes: [data:/data]", "volumes: {data: {external: true}}", "volume data exists on no node"),
+    ],
+    ids=["variables", "network", "volume"],
+)
+def test_a_file_that_would_not_be_applied_is_refused(
+    working: Daemon, flota: Flota, tmp_path: Path, keys: str, top: str, refusal: str
+) -> None:
+    assert deploy(flota, write(tmp_path, "services: {web: {image: 'web:1'}}"), "--detach").status == 0
+    path = write(tmp_path, f"services: {{web: {{image: 'web:2', {keys}}}}}\n{top}")
+    refused = deploy(flota, path, "--detach")
+    assert (refused.status, refusal in refused.err, "empty string" in refused.err) == (1, True, False), refused.err
+    assert working.cluster.service("shop_web").spec.task.container.image.startswith("web:1")
+    assert refusal in deploy(flota, path, "--plan").out
+    assert flota("stack", "config", "-c", str(path)).status == 0

@@ -11,6 +11,7 @@ import copy
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -20,7 +21,7 @@ from flota.client.errors import ClientError, NotConverged, Refused
 from flota.client.lines import lines_of, multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.rollouts import stored_or_evaluated
-from flota.client.stacks.inventory import inventory, tasks_of
+from flota.client.stacks.inventory import inventory, judged, tasks_of
 from flota.client.stacks.large.deploy_lock import deploy_lock, who
 from flota.client.stacks.large.removed_tasks import wait_until_gone
 from flota.client.stacks.large.rotations import external_versions, older_values
@@ -31,7 +32,7 @@ from flota.model.task_states import is_wanted
 from flota.rpc.errors import names_in, reason_of
 from flota.specs.services.convergence import Convergence
 from flota.stacks import changes as planned
-from flota.stacks import records
+from flota.stacks import records, unapplied
 from flota.stacks.additions import apply_additions
 from flota.stacks.difference import by_names, is_any_different
 from flota.stacks.fingerprint import same_secret
@@ -94,6 +95,10 @@ async def _plan(
         stack = copy.copy(stack)
         for finding in apply_additions(stack, existing.services):
             session.warn(finding)
+    verdict = unapplied.Verdict(stack.unapplied, "")
+    if stack.restored is None:
+        verdict = await judged(session, stack, existing)
+        stack = replace(stack, unapplied=verdict.entries)
     tasks = await tasks_of(session, [service.id for service in existing.services.values()])
     wanted = Counter(task.service_id for task in tasks if is_wanted(task))
     existing.tasks = {name: wanted[service.id] for name, service in existing.services.items()}
@@ -116,6 +121,8 @@ async def _plan(
     for warning in older_values(made, existing):
         session.warn(warning)
     changes = planned.deploy_changes(made, stack, detach=options.detach, source=options.source, deployed_by=who())
+    if verdict.refusal:
+        return made, changes, ("stack", stack.name, verdict.refusal)
     versions = {service.id: service.meta.version.index for service in existing.services.values()}
     return made, changes, await first_refusal(session, stack.name, changes, versions, is_deploy=not keep_objects)
 
@@ -138,7 +145,7 @@ async def first_refusal(
     session: Session, stack: str, changes: Sequence[StackChange], versions: dict[str, int], *, is_deploy: bool = False
 ) -> tuple[str, str, str] | None:
     """Return the first change that the managers would refuse, if any. `versions` maps service ids to versions."""
-    request = api.CheckChangesRequest(deployed_stack=stack if is_deploy else "")
+    request = api.CheckChangesRequest(deployed_stack=stack if is_deploy else "", from_file=is_deploy)
     for change in changes:
         if change.action == planned.CREATE or (change.kind == "service" and change.action in planned.WRITES):
             call = _request(change, versions.get(change.object_id, 0), is_deploy)

@@ -120,6 +120,18 @@ def stalled_deploy(scene):
     scene.flota("node", "update", "--label-add", "stuck=no", "m1")
 
 
+@row("file-not-applied", IN_PROCESS, "typo", "the external volume ordres exists on no node", shows="typo.yml")
+def external_volume_that_was_missing_before(scene):
+    label, mount = "com.docker.stack.namespace=typo", "source=ordres,target=/data"
+    scene.service("typo_app", "--label", label, "--mount", mount, "--replicas", "0")
+    file = scene.folder / "typo.yml"
+    file.write_text(STACK.format(more="scale: 0, volumes: [ordres:/data]") + "\nvolumes: {ordres: {external: true}}")
+    scene.flota("stack", "deploy", "-c", str(file), "typo")
+    yield
+    file.write_text(file.read_text().replace("external: true", ""))
+    scene.flota("stack", "deploy", "-c", str(file), "typo")
+
+
 @row("commit-failed", "services", "pushed", "of stack pushed failed", shows="pushed .*failed")
 def failed_commit(scene):
     repository = follow(scene, "pushed", 9418)

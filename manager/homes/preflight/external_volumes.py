@@ -1,0 +1,67 @@
+"""Finds the `external` volumes of a file that exist nowhere, so that a mistyped name starts no task on an empty one."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+
+from flota.manager.availability import transit_time
+from flota.manager.homes.preflight.bind_sources import MAX_NODES, TIMEOUT
+from flota.manager.homes.preflight.forecast import is_unknown
+from flota.manager.store import ReadTables
+from flota.rpc.errors import FlotaError
+from flota.specs.volumes.backup_rules import mount_of
+from flota.specs.volumes.writers import external_volumes, is_global
+from flota.stacks.unapplied import VOLUME, Verdict, described
+from flota.v1.objects_pb2 import Node
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import NodeState
+
+# Returns those of the named volumes that the node with this id has. Raises FlotaError.
+VolumesOn = Callable[[str, Collection[str]], Awaitable[Collection[str]]]
+
+
+async def judge(
+    specs: Sequence[ServiceSpec], before: Sequence[ServiceSpec], tables: ReadTables, volumes_on: VolumesOn | None
+) -> Verdict:
+    """Return the missing volumes of `specs`, and a refusal for those that a service does not mount `before`."""
+    mounted = await asyncio.to_thread(_mounted, specs)
+    missing = {volume for _, volume in mounted if is_unknown(volume, tables)}
+    if missing:
+        missing -= _with_backups(missing, specs, tables)
+    if missing and volumes_on is not None:
+        missing -= await _on_nodes(missing, tables, volumes_on)
+    if not missing:
+        return Verdict({}, "")
+    added = {volume for _, volume in mounted - await asyncio.to_thread(_mounted, before)}
+
+    def entries(names: Collection[str]) -> dict[str, str]:
+        return {f"{VOLUME} {name}": f"the external volume {name} exists on no node" for name in names}
+
+    return Verdict(entries(missing), described(entries(missing & added)))
+
+
+def _mounted(specs: Sequence[ServiceSpec]) -> set[tuple[str, str]]:
+    """Return (service, volume) for the external volumes. A global service is meant to have one on each node."""
+    return {(spec.annotations.name, name) for spec in specs if not is_global(spec) for name in external_volumes(spec)}
+
+
+def _with_backups(names: Collection[str], specs: Sequence[ServiceSpec], tables: ReadTables) -> set[str]:
+    """Return the volumes that may have a backup. A task waits while the targets of their plans are searched for one."""
+    users = [*specs, *(service.spec for name in names for service in tables.services.by("volume", name))]
+    planned = (mount_of(plan, spec) for spec in users for plan in spec.backups)
+    saved = {status.volume for status in tables.backup_statuses if status.HasField("last")}
+    return saved | {mount.source for mount in planned if mount is not None}
+
+
+async def _on_nodes(names: Collection[str], tables: ReadTables, volumes_on: VolumesOn) -> set[str]:
+    """Ask the nodes, because a volume that has just been created or imported is not in their descriptions yet."""
+    found: set[str] = set()
+    limiter = asyncio.Semaphore(MAX_NODES)
+
+    async def ask(node: Node) -> None:
+        with suppress(FlotaError, TimeoutError):
+            async with limiter, asyncio.timeout(TIMEOUT + transit_time(node)):
+                found.update(await volumes_on(node.id, names))
+
+    await asyncio.gather(*(ask(node) for node in tables.nodes if node.status.state == NodeState.NODE_STATE_READY))
+    return found

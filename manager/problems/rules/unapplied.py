@@ -1,0 +1,46 @@
+"""Reports what the files of a stack's newest revision ask for, and its deploy did not apply (stacks/unapplied.py)."""
+
+import asyncio
+
+from flota.manager.controllers.stacks.history import revisions
+from flota.manager.problems.model import WARNING, AsyncFindings, Code, Subject, View, each, whole_swarm
+from flota.manager.problems.rules.deploys import VARIABLE_UNSET
+from flota.model.command_lines import shell_words
+from flota.stacks.records import unpack
+from flota.stacks.unapplied import REMEDIES, VARIABLE, kind_of
+from flota.v1.stack_pb2 import StackRevision
+
+NOT_APPLIED = Code(
+    "file-not-applied",
+    "deploy",
+    WARNING,
+    meaning="A stack runs without a protection that its files ask for, or mounts an `external` volume that no node "
+    "had. Its deploy has passed because the revision before it had the same gap; "
+    "[a new one is refused](compose.md#what-a-deploy-refuses).",
+    remedy="Follow the remedy in the problem's text, and deploy the stack again.",
+)
+
+
+@whole_swarm("stack_revision")
+async def unapplied_files(view: View) -> AsyncFindings:
+    store = view.store
+    newest = [(stack, past[0]) async for stack in each(list(store.stacks)) if (past := revisions(store, stack.name))]
+    if not newest:
+        return
+    unpacked = await asyncio.to_thread(
+        lambda: [(unpack(one.content) or StackRevision()).unapplied for _, one in newest]
+    )
+    for (stack, _), entries in zip(newest, unpacked, strict=True):
+        subject = Subject("stack", stack.name, stack.id, stack.name)
+        for kind, remedy in REMEDIES.items():
+            texts = sorted(text for key, text in entries.items() if kind_of(key) == kind)
+            if not texts:
+                continue
+            fix = f"{remedy}; then deploy again; to see its files: flota stack history {shell_words(stack.name)}"
+            if kind != VARIABLE:
+                text = f"stack {stack.name} is not what its files say: {'; '.join(texts)}"
+                yield NOT_APPLIED.problem(subject, text, fix, part=kind)
+            elif store.followed_stacks.by_name(stack.name) is None:
+                # The rule for followed stacks reports theirs.
+                text = f"stack {stack.name} runs with empty values: {'; '.join(texts)}"
+                yield VARIABLE_UNSET.problem(subject, text, fix, part="variables")

@@ -1,0 +1,120 @@
+"""Refuses what a stack's files ask for and a deploy cannot apply, unless its last revision had it already. Pure.
+
+Each such entry has a key, which starts with its kind, and a sentence for users. A revision records the entries that it
+was deployed with. Releases before 0.11.0 did not, so theirs are read from the revision's warnings and source.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from flota.model.networks.network_options import is_encrypted
+from flota.stacks.model import Stack, StackState
+from flota.stacks.records import unpack
+from flota.v1.specs_pb2 import NetworkSpec
+from flota.v1.stack_pb2 import StackRevision, StoredRevision
+
+# The keys are "variable NAME", "runtime SERVICE VALUE", "seccomp SERVICE", "network NAME SETTING" and "volume NAME".
+VARIABLE, RUNTIME, SECCOMP, NETWORK, VOLUME = "variable", "runtime", "seccomp", "network", "volume"
+REMEDIES = {
+    VARIABLE: "set each variable, or write ${NAME:-} to allow an empty value ($$ is a dollar)",
+    RUNTIME: "remove runtime: to run the service without that isolation",
+    SECCOMP: "deploy as an admin, from a machine that has the profile, or remove it from security_opt",
+    NETWORK: "give the network a new name, so that the services move to a new one",
+    VOLUME: "correct its name, create it with `flota volume create`, or remove `external: true`",
+}
+
+_UNSET_WARNING = re.compile(r"the variable (.+?) is not set, so an empty string is used")
+_IGNORED_WARNING = re.compile(r"(runtime|seccomp)(?:[:=].*?)? \(([^()]*?)( and \d+ more)?\) is ignored")
+_COMMENT = re.compile(r"(?:^|\s)#.*")
+_WITHOUT_DEFAULT = re.compile(r"\$\$|\$(\w+)|\$\{(\w+)\}")
+_RUNTIME_KEY = re.compile(r"""\bruntime["']?:\s*["']?([\w.-]+)""")
+
+
+class Verdict(NamedTuple):
+    # What the new revision records.
+    entries: dict[str, str]
+    # Empty if the deploy may go on.
+    refusal: str
+
+
+def kind_of(key: str) -> str:
+    return key.partition(" ")[0]
+
+
+def variables_among(keys: Iterable[str]) -> list[str]:
+    """Return the names of the variables that these keys are about."""
+    return sorted(key.partition(" ")[2] for key in keys if kind_of(key) == VARIABLE)
+
+
+def described(entries: Mapping[str, str]) -> str:
+    """Return one line with the entries of each kind, followed by their remedy."""
+    parts: list[str] = []
+    for kind, remedy in REMEDIES.items():
+        if texts := sorted(text for key, text in entries.items() if kind_of(key) == kind):
+            parts += [*texts, remedy]
+    return "; ".join(parts)
+
+
+class LastRevisions:
+    """The stack's newest revision, and that of each of `services`, as a stack may be deployed from separate files."""
+
+    def __init__(self, past: Sequence[StoredRevision], services: Collection[str] = ()) -> None:
+        """`past` has the newest revision first. Slow."""
+        self.revisions: list[StackRevision] = []
+        self.keys: set[str] = set()
+        wanted = set(services)
+        for stored in past:
+            if self.revisions and not wanted:
+                break
+            revision = unpack(stored.content) or StackRevision()
+            names = {spec.annotations.name for spec in revision.services}
+            if not self.revisions or wanted & names:
+                self.revisions.append(revision)
+                self.keys.update(_keys_of(revision, stored))
+            wanted -= names
+
+    @classmethod
+    def before(cls, stack: Stack, state: StackState, past: Sequence[StoredRevision]) -> LastRevisions:
+        """Return the revisions that a deploy of `stack` follows. Slow."""
+        return cls(past, state.services.keys() & {spec.annotations.name for spec in stack.services})
+
+    def had(self, key: str) -> bool:
+        # An earlier release's warning names the service, but not its runtime.
+        return key in self.keys or (kind_of(key) == RUNTIME and " ".join(key.split()[:2]) in self.keys)
+
+
+def judge(stack: Stack, state: StackState, last: LastRevisions) -> Verdict:
+    """Return what a deploy of `stack` would not apply, and whether it is refused for that."""
+    entries = dict(stack.unapplied)
+    for spec in stack.networks:
+        if (existing := state.networks.get(name := spec.annotations.name)) is not None:
+            for setting in _protections(spec) - _protections(existing.spec):
+                entries[f"{NETWORK} {name} {setting}"] = f"network {name} exists, and cannot become {setting}"
+    return Verdict(entries, described({key: text for key, text in entries.items() if not last.had(key)}))
+
+
+def _protections(spec: NetworkSpec) -> set[str]:
+    return {word for word, is_set in (("internal", spec.internal), ("encrypted", is_encrypted(spec))) if is_set}
+
+
+def _keys_of(revision: StackRevision, stored: StoredRevision) -> Iterator[str]:
+    yield from revision.unapplied
+    if revision.lists_unapplied:
+        return
+    for spec in revision.networks:
+        yield from (f"{NETWORK} {spec.annotations.name} {setting}" for setting in _protections(spec))
+    services = [spec.annotations.name for spec in revision.services]
+    for warning in revision.warnings:
+        if unset := _UNSET_WARNING.search(warning):
+            yield f"{VARIABLE} {unset[1]}"
+        elif ignored := _IGNORED_WARNING.search(warning):
+            named = services if ignored[3] else [f"{revision.stack}_{key}" for key in ignored[2].split(", ")]
+            yield from (f"{ignored[1]} {name}" for name in named)
+    # A revision keeps only some warnings, and a deploy that has changed nothing renews only its source.
+    source = _COMMENT.sub("", stored.compose.text)
+    used = {plain or braced for plain, braced in _WITHOUT_DEFAULT.findall(source)}
+    yield from (f"{VARIABLE} {name}" for name in used.difference(stored.compose.variables))
+    yield from (f"{RUNTIME} {name} {value}" for value in set(_RUNTIME_KEY.findall(source)) for name in services)

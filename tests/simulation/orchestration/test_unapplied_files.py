@@ -1,0 +1,166 @@
+"""A deploy applies its files or fails, unless the stack's last revision had the same gap."""
+
+import asyncio
+import copy
+
+import pytest
+
+from flota.manager.controllers.stacks import file_guard
+from flota.manager.controllers.stacks.history import revisions
+from flota.manager.controllers.stacks.planning import state_of
+from flota.rpc.errors import FailedPrecondition
+from flota.stacks.records import pack, unpack
+from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
+from flota.v1.stack_pb2 import DeployInput
+from tests.simulation.orchestration.storage_plans import problems, report, swarm
+from tests.simulation.scenes import on_virtual_time
+
+pytestmark = pytest.mark.slow
+
+EXTERNAL = "volumes: {data: {external: true, name: old}}"
+MOUNT = "volumes: [data:/data]"
+
+
+def file(keys="", top="", version=1):
+    return f"{{services: {{db: {{image: 'app:{version}', {keys}}}}}, {top}}}"
+
+
+# By name: the keys of the service and of the file, the refusal, and the problem's code.
+GAPS = {
+    "variable": ("environment: [A=$DB]", "", r"yml:1: the variable DB is not set.*\$\{NAME:-\}", "variable-unset"),
+    "password": ("environment: ['PASSWORD=x$Kq7']", "", "in the value of .*PASSWORD is not set", "variable-unset"),
+    "runtime": ("runtime: runsc", "", "cannot get the runtime runsc", "file-not-applied"),
+    "seccomp": ("security_opt: ['seccomp:a.json']", "", "cannot read /none/a.json", "file-not-applied"),
+    "internal": ("", "networks: {default: {internal: true}}", "shop_default .* become internal", "file-not-applied"),
+    "encrypted": ("", "networks: {default: {driver_opts: {encrypted: ''}}}", "become encrypted", "file-not-applied"),
+    "volume": (f"{MOUNT}, scale: 0", EXTERNAL, "external volume old exists on no node", "file-not-applied"),
+}  # fmt: skip
+each_gap = pytest.mark.parametrize(("keys", "top", "refusal", "code"), GAPS.values(), ids=GAPS)
+
+
+async def deploy(world, text):
+    await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(text)))
+    await asyncio.sleep(100)
+
+
+async def deploy_as_0_10(world, text, monkeypatch):
+    """Store the revision as 0.10.0 does: it refuses nothing, and has only warnings."""
+
+    async def accept(*_):
+        return ""
+
+    spec = world.servers.stack_of(text)
+    spec.ClearField("unapplied")
+    spec.lists_unapplied = False
+    if "seccomp" in text:
+        spec.warnings[:] = ["compose.yml:1: security_opt: seccomp:a.json (db) is ignored: tasks have no such setting"]
+    with monkeypatch.context() as patched:
+        patched.setattr(file_guard, "judge", accept)
+        await world.submit("ApplyStack", DeployInput(spec=spec))
+    await asyncio.sleep(100)
+
+
+@each_gap
+@on_virtual_time
+async def test_a_new_gap_is_refused_before_anything_changes(keys, top, refusal, code):
+    async with swarm() as world:
+        await deploy(world, file())
+        before = state_of(world.store, "shop")
+        with pytest.raises(FailedPrecondition, match=f"{refusal}.*nothing of stack shop was changed") as refused:
+            await deploy(world, file(keys, top, version=2))
+        assert "Kq7" not in str(refused.value)
+        assert (state_of(world.store, "shop"), len(revisions(world.store, "shop"))) == (before, 1)
+
+
+@each_gap
+@on_virtual_time
+async def test_a_gap_of_the_last_revision_passes_and_is_a_problem_until_it_is_closed(
+    keys, top, refusal, code, monkeypatch
+):
+    async with swarm() as world:
+        await deploy(world, file())
+        await deploy_as_0_10(world, file(keys, top, version=2), monkeypatch)
+        # The first deploy changes nothing, and so only renews the revision.
+        for version in (2, 3):
+            await deploy(world, file(keys, top, version))
+            assert len(await problems(world, code)) == 1
+        await deploy(world, file(version=3))
+        assert not await problems(world, code)
+        with pytest.raises(FailedPrecondition, match=refusal):
+            await deploy(world, file(keys, top, version=3))
+        await world.submit("RollbackStack", DeployInput(revision=2))
+
+
+@on_virtual_time
+async def test_one_old_gap_admits_no_other(monkeypatch):
+    async with swarm() as world:
+        await deploy_as_0_10(world, file("user: $OLD, runtime: runsc"), monkeypatch)
+        with pytest.raises(FailedPrecondition, match=r"^compose.yml:1: the variable NEW is not set; set each"):
+            await deploy(world, file("user: $OLD$NEW, runtime: runsc"))
+        await deploy(world, file("user: $OLD, runtime: runsc"))
+        with pytest.raises(FailedPrecondition, match="runtime kata"):
+            await deploy(world, file("user: $OLD, runtime: kata"))
+
+
+@pytest.mark.parametrize(
+    ("source", "passes"), [("user: $WHO\nruntime: runsc", True), ("user: $$WHO ${WHO:-a} # $WHO runtime: runsc", False)]
+)
+@on_virtual_time
+async def test_the_source_of_an_older_revision_shows_what_its_warnings_lack(source, passes):
+    async with swarm() as world:
+        await deploy(world, file())
+        stored = copy.deepcopy(revisions(world.store, "shop")[0])
+        revision = unpack(stored.content)
+        revision.lists_unapplied = False
+        stored.content, stored.compose.text = pack(revision), source
+        await world.store.update(lambda tx: tx.update(stored))
+        if passes:
+            await deploy(world, file("user: $WHO, runtime: runsc"))
+        else:
+            with pytest.raises(FailedPrecondition, match=r"variable WHO.*runtime runsc"):
+                await deploy(world, file("user: $WHO, runtime: runsc"))
+
+
+@on_virtual_time
+async def test_an_applied_file_is_no_problem():
+    async with swarm() as world:
+        await report(world, min(world.agents), "old")
+        keys = f"environment: ['A=${{DB:-}}'], runtime: nvidia, security_opt: ['seccomp:unconfined'], {MOUNT}"
+        for version in (1, 2):
+            await deploy(world, file(keys, f"{EXTERNAL}, networks: {{default: {{internal: true}}}}", version))
+        assert world.container("db").image.startswith("app:2")
+        assert not await problems(world, "file-not-applied") + await problems(world, "variable-unset")
+
+
+@pytest.mark.parametrize("why", ["slot", "node", "global", "backup", "unreported"])
+@on_virtual_time
+async def test_an_external_volume_that_may_be_missing_is_no_typo(why):
+    async def volumes_on(node_id, names):
+        return ["old"] if why == "unreported" and node_id == max(world.agents) else []
+
+    async with swarm() as world:
+        world.operations.volumes_on = volumes_on
+        if why == "backup":
+            status = BackupStatus(id="status", target="far", volume="old", last=BackupSnapshot(id="1"))
+            await world.store.update(lambda tx: tx.create(status))
+        name = {"slot": "'old{{.Task.Slot}}'", "node": "'old{{.Node.ID}}'"}.get(why, "old")
+        await deploy(world, file(MOUNT + ", deploy: {mode: global}" * (why == "global"), EXTERNAL.replace("old", name)))
+        assert world.service("shop_db")
+
+
+@pytest.mark.parametrize("gap", ["runtime", "internal", "volume"])
+@on_virtual_time
+async def test_a_commit_with_a_new_gap_fails(gap):
+    async with swarm() as world:
+        await world.follow(file())
+        await world.push(file(*GAPS[gap][:2]))
+        assert (world.state, "nothing of stack shop was changed" in world.status.failure) == (("failed", "c1"), True)
+
+
+@on_virtual_time
+async def test_the_first_commit_may_have_the_unset_variables_of_the_last_deploy(monkeypatch):
+    async with swarm() as world:
+        await deploy_as_0_10(world, file("user: $OLD"), monkeypatch)
+        await world.follow(file("user: $OLD", version=2))
+        assert world.state == ("synced", "c1")
+        assert len(await problems(world, "variable-unset")) == 1
