@@ -17,6 +17,7 @@ from typing import Any
 from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical.document import make_canonical
+from flota.stacks.compose.canonical.entries import DEPENDENCY_DEFAULTS
 from flota.stacks.compose.canonical.simple_values import keeping_variables
 from flota.stacks.compose.confidential import Confidential, derived
 from flota.stacks.compose.dotenv import layered, read_variables
@@ -226,6 +227,7 @@ class _Loader:
             tree = file if tree is None else merge(tree, file)
         if tree is None:
             raise ComposeError("no Compose file is given")
+        _add_defaults(tree, folder)
         return tree
 
     def _file(self, source: Source, folder: str, environment: Mapping[str, str]) -> Map:
@@ -372,6 +374,15 @@ class _Origin:
     environment: Mapping[str, str]
     # The length of each extended service's chain.
     depths: dict[str, int] = field(default_factory=dict)
+
+
+def _add_defaults(tree: Map, folder: str) -> None:
+    """Fill in the defaults of a project whose files are merged. Any earlier, they would replace given values."""
+    for service in tree.get("services", {}).values():
+        if isinstance(build := service.get("build"), Map):
+            build.setdefault("context", absolute(".", folder))
+        for dependency in service.get("depends_on", {}).values():
+            dependency |= DEPENDENCY_DEFAULTS | dependency
 
 
 def _listed(value: object) -> list[str]:

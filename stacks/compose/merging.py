@@ -2,12 +2,13 @@
 
 Mappings are merged key by key. Lists are concatenated without duplicates, but commands and health tests are replaced. A
 list item with an identity (a port, mount, secret, config, …) replaces the earlier item with the same identity. A port
-that is repeated without `x-allow` keeps the earlier allow list. `!reset` removes a key, and `!override` replaces a
-whole value.
+that is repeated without `x-allow` keeps the earlier allow list, and the settings of one subnet are merged. `!reset`
+removes a key, and `!override` replaces a whole value.
 """
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Callable, Hashable
 from typing import Any
 
@@ -23,9 +24,9 @@ _EVERYWHERE = ("0.0.0.0", "::")
 _REPLACED = frozenset({"services.*.command", "services.*.entrypoint", "services.*.healthcheck.test"})
 
 
-def _target(entry: Any) -> Hashable:
-    name: str = entry.get("target") or entry["source"]
-    return name
+def _target_in(folder: str) -> _Key:
+    """Return the key of a secret or config: its path, which starts at `folder` unless it is absolute."""
+    return lambda entry: posixpath.join(folder, entry.get("target") or entry["source"])
 
 
 def _path(tmpfs: str) -> Hashable:
@@ -44,20 +45,26 @@ def _port(port: Any) -> Hashable:
     return (None if address in _EVERYWHERE else address, *others)
 
 
+def _subnet(config: Any) -> Hashable:
+    subnet: str | None = config.get("subnet")
+    return subnet
+
+
 _KEYED: dict[str, _Key] = {
     "services.*.ports": _port,
     "services.*.volumes": lambda mount: mount["target"].rstrip("/"),
     "services.*.tmpfs": _path,
     "services.*.devices": _device,
-    "services.*.secrets": _target,
-    "services.*.configs": _target,
+    "services.*.secrets": _target_in("/run/secrets"),
+    "services.*.configs": _target_in("/"),
+    "services.*.build.secrets": _target_in("/run/secrets"),
     "services.*.env_file": lambda file: file["path"],
     "services.*.label_file": lambda file: file["path"],
     "services.*.deploy.placement.preferences": lambda preference: preference["spread"],
     "services.*.deploy.resources.reservations.generic_resources": lambda resource: resource[
         "discrete_resource_spec"
     ].get("kind"),
-    "networks.*.ipam.config": lambda config: config.get("subnet"),
+    "networks.*.ipam.config": _subnet,
 }
 
 
@@ -123,12 +130,18 @@ def _keyed(base: Items, over: Items, key: _Key) -> Items:
             # With unsubstituted variables, an item may still be in its short form, which is then its key.
             name = each if isinstance(each, str) and key not in (_path, _device) else key(each)
             if name in positions:
-                made[positions[name]] = _with_allow_list(made[positions[name]], each) if key is _port else each
+                made[positions[name]] = _replacement(made[positions[name]], each, key)
                 made.places[positions[name]] = items.place_of(index)
             else:
                 positions[name] = len(made)
                 made.put(each, items.place_of(index))
     return made
+
+
+def _replacement(base: Any, over: Any, key: _Key) -> Any:
+    if key is _subnet:
+        return merge(base, over, ("networks", "*", "ipam", "config"))
+    return _with_allow_list(base, over) if key is _port else over
 
 
 def _with_allow_list(base: Any, over: Any) -> Any:

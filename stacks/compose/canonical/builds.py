@@ -1,4 +1,4 @@
-"""Reads `build:` of a service into its canonical form: a mapping whose context is an absolute path."""
+"""Reads `build:` of a service into its canonical form: a mapping whose context, if given, is an absolute path."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def build(folder: str) -> Reader:
         else:
             made = Map(location.place)
             made.put("context", text(value, location))
-        context = made.get("context") or "."
-        made.put("context", context if is_remote(context) else absolute(context, folder))
+        if "context" in made and not is_remote(made["context"]):
+            made["context"] = absolute(made["context"] or ".", folder)
         further = made.get("additional_contexts", {})
         for name, given in list(further.items()):
             if not is_remote(given) and not given.startswith(SERVICE_CONTEXT):

@@ -117,6 +117,7 @@ _ATTACHMENT: Reader = fields(
         "link_local_ips": texts,
     }
 )
+DEPENDENCY_DEFAULTS = {"condition": "service_started", "required": True}
 
 
 def networks(value: Any, location: SourceLocation) -> Map:
@@ -125,15 +126,11 @@ def networks(value: Any, location: SourceLocation) -> Map:
 
 
 def depends_on(value: Any, location: SourceLocation) -> Map:
-    """Read `depends_on` as name → {condition, required, restart}."""
-
-    def read(entry: Any, here: SourceLocation) -> Map:
-        made: Map = fields({"condition": same, "required": flag, "restart": flag})(entry, here)
-        made.put("condition", made.get("condition", "service_started"))
-        made.put("required", made.get("required", True))
-        return made
-
-    return _named(value, read, location)
+    """Read `depends_on` as name → {condition, required, restart}. As in Compose, a name in a list sets the defaults."""
+    made = _named(value, fields({"condition": same, "required": flag, "restart": flag}), location)
+    for entry in made.values() if isinstance(value, Items) else ():
+        entry.update(DEPENDENCY_DEFAULTS)
+    return made
 
 
 def environment(value: Any, location: SourceLocation) -> Map:

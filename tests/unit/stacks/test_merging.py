@@ -133,3 +133,13 @@ def test_errors_after_merging_name_the_originating_file() -> None:
         "c2.yml:3: services.web.secrets[0]: secret 'nope' is not defined"
     )
     assert refusal(base, "services:\n  web:\n    ports:\n    - 80:x").startswith("c2.yml:4: services.web.ports[0]:")
+
+
+def test_defaults_apply_after_merging() -> None:
+    given, default = (merged(base, "build: {target: prod}")["build"] for base in ("build: /api", "build: {target: a}"))
+    assert given == {"context": "/api", "target": "prod"}
+    assert default == merged("build: .", "build: {target: prod}")["build"]
+    assert merged("build: /api", "build: {context: /web}")["build"] == {"context": "/web"}
+    base = "services: {db: {image: x}, web: {image: x, depends_on: {db: {required: false}}}}"
+    tree = project(base, "services: {web: {depends_on: {db: {condition: service_healthy}}}}").tree
+    assert tree["services"]["web"]["depends_on"] == {"db": {"condition": "service_healthy", "required": False}}
