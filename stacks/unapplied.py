@@ -26,8 +26,6 @@ REMEDIES = {
     VOLUME: "correct its name, create it with `flota volume create`, or remove `external: true`",
 }
 
-_UNSET_WARNING = re.compile(r"the variable (.+?) is not set, so an empty string is used")
-_IGNORED_WARNING = re.compile(r"(runtime|seccomp)(?:[:=].*?)? \(([^()]*?)( and \d+ more)?\) is ignored")
 _COMMENT = re.compile(r"(?:^|\s)#.*")
 _WITHOUT_DEFAULT = re.compile(r"\$\$|\$(\w+)|\$\{(\w+)\}")
 _RUNTIME_KEY = re.compile(r"""\bruntime["']?:\s*["']?([\w.-]+)""")
@@ -108,13 +106,23 @@ def _keys_of(revision: StackRevision, stored: StoredRevision) -> Iterator[str]:
         yield from (f"{NETWORK} {spec.annotations.name} {setting}" for setting in _protections(spec))
     services = [spec.annotations.name for spec in revision.services]
     for warning in revision.warnings:
-        if unset := _UNSET_WARNING.search(warning):
-            yield f"{VARIABLE} {unset[1]}"
-        elif ignored := _IGNORED_WARNING.search(warning):
-            named = services if ignored[3] else [f"{revision.stack}_{key}" for key in ignored[2].split(", ")]
-            yield from (f"{ignored[1]} {name}" for name in named)
+        yield from _warned_of(warning, revision.stack, services)
     # A revision keeps only some warnings, and a deploy that has changed nothing renews only its source.
     source = _COMMENT.sub("", stored.compose.text)
     used = {plain or braced for plain, braced in _WITHOUT_DEFAULT.findall(source)}
     yield from (f"{VARIABLE} {name}" for name in used.difference(stored.compose.variables))
     yield from (f"{RUNTIME} {name} {value}" for value in set(_RUNTIME_KEY.findall(source)) for name in services)
+
+
+def _warned_of(warning: str, stack: str, services: Sequence[str]) -> list[str]:
+    """Return the keys in a warning of a release before 0.11.0. It names five services, and counts the others."""
+    subject, is_unset, _ = warning.partition(" is not set, so an empty string is used")
+    if is_unset:
+        return [f"{VARIABLE} {subject.partition('the variable ')[2]}"]
+    subject, is_ignored, _ = warning.partition(") is ignored")
+    key, _, users = subject.rpartition(" (")
+    kind = SECCOMP if "security_opt: seccomp" in key else key.rpartition(" ")[2]
+    if not is_ignored or kind not in (RUNTIME, SECCOMP):
+        return []
+    named = services if users.endswith(" more") else [f"{stack}_{user}" for user in users.split(", ")]
+    return [f"{kind} {name}" for name in named]

@@ -1,6 +1,5 @@
 """The calls about stacks. The work is in controllers/stacks/."""
 
-import asyncio
 import copy
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager

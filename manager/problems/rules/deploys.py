@@ -68,7 +68,7 @@ VARIABLE_UNSET = Code(
     "variable-unset",
     "deploy",
     WARNING,
-    meaning="A stack runs with an empty value for a variable that is not set. An earlier release has accepted that; "
+    meaning="A stack runs with an empty value for a variable that is not set. Its last revision already did; "
     "any other unset variable fails a deploy or commit.",
     remedy="Set the variable, or give it a default in the file: `${NAME:-}` allows an empty value. Then deploy again. "
     "A followed stack gets its variables from `flota stack follow` with `--env` or `--env-secret`.",

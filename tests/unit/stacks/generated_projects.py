@@ -153,6 +153,9 @@ class Generator:
             for name in "ab":
                 self._write(f"{folder}/{name}.env", f"A={name}-in-{folder}\nFROM_{name}=1\n")
         root, base = self._part(), self._part(extends="root")
+        for dependency in base["depends_on"].values() if isinstance(base.get("depends_on"), dict) else ():
+            # Compose fills in this default too early.
+            dependency.setdefault("required", True)
         self._write_yaml("lib/base.yml", services={"root": root, "base": base})
         self._write_yaml("part/compose.yml", services={"included": self._service("../lib/base.yml", root)})
         self._write_yaml("part/more.yml", services={"included": self._part(tags=True)})
