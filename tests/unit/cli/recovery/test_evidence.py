@@ -230,3 +230,18 @@ def test_the_suggested_volume_flag_names_the_node_if_several_nodes_had_the_volum
     loss.state.nodes = {one: Node(id=one, description={"hostname": one}) for one in ("m1", "w1")}
     loss.state.homes.append(VolumeHome(name="data", node_id="w1"))
     assert [one.rpartition(" ")[2] for one in loss.sources()] == ["data@m1=empty", "data@w1=empty"]
+
+
+@pytest.mark.parametrize(
+    ("state_knows", "made_at", "expected"),
+    [(CREATED, 140, "new"), (150, 170, "new"), (CREATED, 170, "--volume data=new or --volume data=old")],
+    ids=["before the recovery", "after it", "after it, and the state is the former swarm's"],
+)
+def test_a_backup_of_the_former_swarm_is_not_taken_for_the_newest(state_knows, made_at, expected):
+    loss = Loss("data")
+    loss.state.homes[0].lineage.created_at.seconds = state_knows
+    loss.back_up("old", made_at)
+    loss.back_up("new", 160, created=150, former_origins=[Timestamp(seconds=CREATED).ToJsonString()])
+    [volume] = loss.plan().volumes
+    assert (volume.snapshot_id or volume.problem).endswith(expected)
+    assert volume.taken_at.seconds == (160 if volume.snapshot_id else 0)

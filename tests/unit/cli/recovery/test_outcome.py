@@ -44,3 +44,14 @@ def test_a_job_fails_the_command_only_if_it_fails_on_a_new_node(lost, node_id, f
     outcome = Outcome(Recovery(nodes=[{"id": "lost"}]), None)
     assert outcome._is_decided(view)
     assert (list(outcome.failed), list(outcome.ended_jobs)) == (failed, ended)
+
+
+@pytest.mark.parametrize("failure", ["", "the job failed: no such table"])
+def test_the_command_waits_for_a_rerun_and_reports_its_failure(failure, capsys):
+    spec = {"annotations": {"name": "migrate"}, "replicated_job": {"total_completions": 1}}
+    job = Service(id="migrate", spec=spec, rerun={"job_run": 0, "failure": failure})
+    view = SimpleNamespace(services={"migrate": job}, nodes={}, rollouts={}, is_first=True, changes=[])
+    outcome = Outcome(Recovery(), None)
+    assert outcome._is_decided(view) == bool(failure)
+    assert (outcome.failed, list(outcome.failed_reruns.values())) == ({}, [failure] if failure else [])
+    assert ("Job migrate runs again" in capsys.readouterr().out) == (not failure)

@@ -9,7 +9,7 @@ import pytest
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.objects_pb2 import VolumeSwap
 from flota.v1.types_pb2 import Driver
-from flota.worker.volumes import copy_store, histories, storage_markers
+from flota.worker.volumes import copy_store, histories, origins, storage_markers
 from flota.worker.volumes.backups.swap import swap
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volumes
@@ -130,3 +130,12 @@ async def test_the_record_gets_the_history_of_the_restored_data(tmp_path):
     await swap(Copies(volumes), SWAPS)
     os.removexattr(volumes.mountpoint("rows"), histories.attribute())
     assert histories.read(volumes.mountpoint("rows")) == history
+
+
+@pytest.mark.parametrize("former", [[], ["2026-01-01T00:00:00+00:00"]])
+async def test_a_volume_keeps_the_origins_of_its_earlier_backups(tmp_path, former):
+    volumes = await volumes_to_swap(tmp_path)
+    directory, volume = volumes.directory / "rows", volumes.get("rows")
+    origins.record(directory, volume, former)
+    await swap(Copies(volumes), SWAPS)
+    assert origins.recorded(directory, volume) == former
