@@ -35,6 +35,7 @@ _PHRASES = {
     "RedeemCode": "get a certificate by {}",
     "RemoveBackups": "remove backups of {}",
     "RenewCertificate": "renew a certificate",
+    "RestoreFiles": "restore files of {}",
     "RestoreVolume": "restore a backup of {}",
     "ResumeUpdate": "resume the update of service {}",
     "RollbackService": "roll back service {}",

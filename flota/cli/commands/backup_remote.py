@@ -124,6 +124,7 @@ async def _fetch(
     access: BackupRepository, id: str, file: Path | None, form: str | None, quiet: bool, filters: Filters
 ) -> None:
     from flota.integrations.restic.repository import Repository, choose
+    from flota.specs.volumes.backup_states import without_former
 
     repository = Repository(access)
     listing = await repository.listing()
@@ -131,7 +132,8 @@ async def _fetch(
         backups.print_snapshots(listing, form, quiet, filters)
         return
     with replacing(file) as output:
-        await repository.fetch(choose(listing.snapshots, id, listing.unreadable).id, output.fileno())
+        snapshots = listing.snapshots if id else without_former(listing.snapshots)
+        await repository.fetch(choose(snapshots, id, listing.unreadable).id, output.fileno())
 
 
 @click.command(cls=Command, examples=["flota backup contents --password-file password /mnt/nas/backups"])
@@ -154,5 +156,7 @@ def contents(url: str, form: str | None, filters: Filters, quiet: bool, **files:
     print_rows(
         [Column(field, field.upper()) for field in _CONTENTS], filters.rows(found.rows()), form, quiet, key="Name"
     )
+    if found.unlisted:
+        raise CommandFailed(f"the volumes are missing from this list: {found.unlisted}")
     if found.errors:
         raise CommandFailed(multiline(f"cannot read volume {name}: {why}" for name, why in found.errors.items()))

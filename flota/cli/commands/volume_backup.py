@@ -41,6 +41,10 @@ _reader = click.option(
     shell_complete=completion.nodes,
 )
 
+_paths = click.option(
+    "--path", "paths", multiple=True, metavar="PATH", help="Only this file or directory, from the volume's root."
+)
+
 
 @click.group(cls=Group)
 def backup() -> None:
@@ -106,8 +110,18 @@ async def create(
     )
 
 
-@backup.command("ls", examples=["flota volume backup ls", "flota volume backup ls --from offsite shop_db"])
+@backup.command(
+    "ls",
+    examples=[
+        "flota volume backup ls",
+        "flota volume backup ls --from offsite shop_db",
+        "flota volume backup ls --files --backup 4f1c09aa --path invoices shop_uploads",
+    ],
+)
 @backups.from_option
+@click.option("--files", is_flag=True, help="List the files in a backup of VOLUME.")
+@click.option("--backup", "id", default="", metavar="ID", help="Backup whose files are listed (default: the newest).")
+@_paths
 @_reader
 @filter_option(*dict.fromkeys((*backups.SNAPSHOT_FILTERS, *backups.STATUS_FILTERS)))
 @format_option
@@ -115,9 +129,28 @@ async def create(
 @click.argument("volume", required=False, default="", shell_complete=completion.volumes)
 @with_session
 async def ls(
-    session: Session, volume: str, target: str, node: str, form: str | None, quiet: bool, filters: tuple[str, ...]
+    session: Session,
+    volume: str,
+    target: str,
+    files: bool,
+    id: str,
+    paths: tuple[str, ...],
+    node: str,
+    form: str | None,
+    quiet: bool,
+    filters: tuple[str, ...],
 ) -> None:
-    """List the backups of VOLUME, or without VOLUME the backup status of all volumes."""
+    """List the backups of VOLUME or the files in one, or without VOLUME the backup status of all volumes.
+
+    --backup and --path imply --files.
+    """
+    from flota.cli.failures import BadFlag
+
+    if files or id or paths:
+        if filters or not volume:
+            raise BadFlag("--files, --backup and --path need VOLUME, and cannot be combined with --filter")
+        await backups.print_files(session, await _location(session, target, volume, node), id, paths, form, quiet)
+        return
     wanted = Filters(filters, backups.SNAPSHOT_FILTERS if volume else backups.STATUS_FILTERS)
     if volume:
         answer = await session.backups.ListBackups(await _location(session, target, volume, node))
@@ -132,6 +165,7 @@ async def ls(
     examples=[
         "flota volume backup restore shop_db shop_db_restored",
         "flota volume backup restore --in-place --set shop_db",
+        "flota volume backup restore --in-place --path invoices/1042.pdf shop_uploads",
         "flota volume backup restore --from offsite --backup 4f1c09aa --node w2 shop_db",
     ],
 )
@@ -148,6 +182,7 @@ async def ls(
     "--set", "whole_set", is_flag=True, help="Also restore the volumes that were backed up together with VOLUME."
 )
 @click.option("--in-place", is_flag=True, help="Replace VOLUME's data and restart its tasks. The former data is kept.")
+@_paths
 @click.option("--undo", is_flag=True, help="Undo a restore in place. VOLUME is the one that keeps the former data.")
 @wait_limit_option
 @_volume
@@ -162,6 +197,7 @@ async def restore(
     node: str,
     whole_set: bool,
     in_place: bool,
+    paths: tuple[str, ...],
     undo: bool,
     limit: float | None,
 ) -> None:
@@ -170,10 +206,20 @@ async def restore(
     Without NEW_VOLUME, the volume gets its old name, which must be unused: restore into another swarm, or remove the
     lost node first. Only --in-place changes an existing volume: its tasks stop once the backup is downloaded, the
     former data becomes the volume VOLUME.replaced-TIME, the tasks start again, and VOLUME is backed up.
+
+    With --path, which may be repeated, only those files are restored. --in-place then stops no task and changes no
+    other file. The files that it replaces are kept in the volume VOLUME.overwritten-TIME.
     """
     from flota.cli.failures import BadFlag
     from flota.v1.backups_pb2 import RestoreVolumeRequest, UndoRestoreRequest
 
+    if paths:
+        if whole_set or undo or limit is not None:
+            raise BadFlag("--path cannot be combined with --set, --undo or --timeout")
+        if in_place == bool(name):
+            raise BadFlag("--path needs either --in-place, which puts the files back into VOLUME, or NEW_VOLUME")
+        await backups.restore_files(session, await _location(session, target, volume, node), id, paths, name)
+        return
     if limit is not None and not (in_place or undo):
         raise BadFlag("--timeout limits the wait after --in-place or --undo, not the download: leave it out")
     if undo:

@@ -35,6 +35,7 @@ command_option = click.option(
 SNAPSHOT_FILTERS = ("id", "node", "kind")
 STATUS_FILTERS = ("volume", "target", "node", "state")
 _SHORT_ID = 8
+_FILE = ("Type", "Size", "Modified", "Path")
 _SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")
 # After a restore in place, the volumes are backed up again. The command waits up to _BACKUP_TIMEOUT seconds for that.
 _BACKUP_TIMEOUT, _POLL_INTERVAL = 60.0, 0.5
@@ -151,6 +152,40 @@ def print_snapshots(listing: ListBackupsResponse, form: str | None, quiet: bool,
     columns = [Column(field, field.upper()) for field in fields]
     print_rows(columns, rows, form, quiet, {"Swarm": "SWARM", "Set": "SET", "Test": "TEST"})
     warn_of_unreadable(listing)
+
+
+async def print_files(
+    session: Session, location: BackupLocation, id: str, paths: Sequence[str], form: str | None, quiet: bool
+) -> None:
+    """One row for each file of a backup."""
+    from flota.v1.backups_pb2 import ListBackupFilesRequest
+
+    request = ListBackupFilesRequest(location=location, snapshot_id=id, paths=paths)
+    rows = [
+        {
+            "Type": file.type,
+            "Size": listed_size(file.size_bytes) if file.type == "file" else "",
+            "Modified": f"{file.modified_at.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
+            "Path": file.path,
+        }
+        async for part in session.backups.ListBackupFiles(request)
+        for file in part.files
+    ]
+    print_rows([Column(field, field.upper()) for field in _FILE], rows, form, quiet, key="Path")
+
+
+async def restore_files(session: Session, location: BackupLocation, id: str, paths: Sequence[str], name: str) -> None:
+    """Restore files into the new volume `name`, or without a name into their own volume."""
+    from flota.v1.backups_pb2 import RestoreFilesRequest
+
+    request = RestoreFilesRequest(location=location, snapshot_id=id, paths=paths, name=name)
+    answer = await session.backups.RestoreFiles(request)
+    into = f"volume {name or location.volume} on {answer.hostname}"
+    echo(f"Files restored into {into} from backup {described(answer.snapshot)}.")
+    if answer.snapshot.test_state == answer.snapshot.TEST_STATE_FAILED:
+        echo(f"flota: warning: backup {answer.snapshot.id[:8]} has failed its restore test", err=True)
+    for kept in answer.kept.values():
+        echo(f"The files that they have replaced are in volume {kept}.")
 
 
 async def print_statuses(

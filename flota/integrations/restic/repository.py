@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl, urlencode
 from google.protobuf.message import DecodeError
 
 from flota.base.files.disk_reserve import beyond_reserve, while_space_remains
-from flota.integrations.restic import program
+from flota.integrations.restic import program, retention
 from flota.integrations.restic.access import ResticError, memory_file, parse_url, repository_path, restic_settings
 from flota.integrations.restic.outcome import Outcome
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot, ListBackupsResponse, UnreadableBackup
@@ -39,9 +39,10 @@ _LONG_TIMEOUT = 24 * 3600.0
 _LOCK_TIMEOUT = timedelta(minutes=6)
 # Seconds between checks of the free space. restic can fill a small disk's reserve in less than a second.
 SPACE_POLL_INTERVAL = 0.05
-_PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
 _STRAY_KEY = re.compile(r"config or key (\w+) is damaged")
 _ID = re.compile(r"[0-9a-f]{64}")
+# The only top-level directory of a volume's snapshot.
+VOLUME_ROOT = "_data"
 _SWARM_FILE, _IMAGE_FILE = "swarm.backup", "image.tar"
 # All tags are one argument of restic, which Linux limits to 128 KiB.
 _MAX_TAG = 48 << 10
@@ -317,14 +318,15 @@ class Repository:
         full_check: bool = False,
         protected: Collection[str] = (),
         has_diverged: Callable[[BackupSnapshot], bool] = lambda backup: False,
+        is_of_former: Callable[[BackupSnapshot, BackupSnapshot], bool] = lambda backup, new: False,
     ) -> None:
         """After a backup: if `check`, verify a tenth of the data, or all with `full_check`. Then apply the retention.
 
         Records the outcome in `made`. Retention applies only to backups of the same swarm and service, and of
         the new backup's origin or `former_origins`. It keeps the backups whose ids are `protected`, and those
-        that have diverged from the volume or swarm.
+        that have diverged from the volume or swarm. `is_of_former` finds those of a swarm that has been replaced.
         """
-        counts = {period: count for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))}
+        counts = {period: count for period in retention.PERIODS if (count := getattr(plan, f"keep_{period}"))}
         expires = bool(counts and scheduled_by)
         if scheduled_by and self._access.volume and not counts:
             made.expiry_refused = False
@@ -340,7 +342,7 @@ class Repository:
             if unreadable or (check and not await self.check(made, full_check)) or not expires:
                 return
             with noted(made, "the removal of old ones failed"):
-                expired = await self._expired(made, listed, scheduled_by, counts, protected, has_diverged)
+                expired = self._expired(made, listed, scheduled_by, counts, protected, has_diverged, is_of_former)
                 await self.expire(expired, made)
 
     async def check(self, made: BackUpResponse, is_full: bool) -> bool:
@@ -376,7 +378,7 @@ class Repository:
             return f"{CHECK_FAILED}: {error}"
         return ""
 
-    async def _expired(
+    def _expired(
         self,
         made: BackUpResponse,
         listed: Sequence[Any],
@@ -384,6 +386,7 @@ class Repository:
         counts: Mapping[str, int],
         protected: Collection[str],
         has_diverged: Callable[[BackupSnapshot], bool],
+        is_of_former: Callable[[BackupSnapshot, BackupSnapshot], bool],
     ) -> list[str]:
         """Return the ids of the `listed` snapshots that have expired, now that the backup `made` is written."""
         new = made.snapshot
@@ -394,18 +397,8 @@ class Repository:
         if diverged := [backup.id for backup in map(_snapshot, listed) if has_diverged(backup)]:
             lacking = "writes that the volume may lack" if self._access.volume else "a state that the managers lack"
             _add_warning(made, f"retention keeps backups with {lacking}: {len(diverged)}, up to {diverged[-1][:8]}")
-        if len(times) <= counts.get("last", 1):
-            return []
-        # If the clock was set back, older backups have later dates, and restic would remove the new backup first. The
-        # retention counts are therefore raised by the number of such backups.
-        later = _count_later(new.id, times)
-        policy = [f"--keep-{unit}={count + later}" for unit, count in counts.items()]
-        # restic selects the snapshots that match any --tag.
-        policy += ["--group-by", "host", "--host", new.cluster_id]
-        policy += (word for tags in groups for word in ("--tag", ",".join(tags)))
-        # restic can exempt snapshots only by a tag, and adding a tag would change their ids.
-        answer = _parsed(await self._run(["--no-lock", "forget", "--dry-run", "--json", *policy], _STALL_TIMEOUT))
-        return sorted({one["id"] for group in answer for one in group["remove"] or ()} - {*protected, *diverged})
+        former = {backup.id for backup in map(_snapshot, listed) if is_of_former(backup, new)}
+        return sorted(retention.expired(times, new.id, counts, diverged, former) - {*protected})
 
     async def expire(self, ids: Sequence[str], made: BackUpResponse) -> None:
         """Remove snapshots after the backup `made`. If the target refuses, record that in `made`, as it is no error."""
@@ -476,9 +469,18 @@ class Repository:
         found = re.search(rb"restic (\d+)\.(\d+)", await self._run(["version"], _OPEN_TIMEOUT))
         return found is not None and (int(found[1]), int(found[2])) >= (0, 15)
 
-    async def restore(self, id: str, into: Path, sparse: bool) -> None:
-        """Restore the snapshot's directory under `into`, and verify the restored files."""
+    async def list_files(self, id: str, paths: Sequence[str], descriptor: int) -> None:
+        """Write a line of JSON to `descriptor` for each file of a volume's snapshot, or for those at `paths`."""
+        below = (f"/{VOLUME_ROOT}/{path}" for path in paths)
+        await self._run(
+            ["--no-lock", "ls", "--json", "--recursive", "--", id, *below], _LONG_TIMEOUT, stdout=descriptor
+        )
+
+    async def restore(self, id: str, into: Path, sparse: bool, paths: Sequence[str] = ()) -> None:
+        """Restore the snapshot's directory, or only the `paths` in it, under `into`. Verify the restored files."""
         command = ["--no-lock", "restore", "--quiet", "--verify", "--target", str(into)]
+        # restic takes patterns, in which a backslash quotes a character.
+        command += (f"--include=/{VOLUME_ROOT}/" + re.sub(r"[\\*?[\]]", r"\\\g<0>", path) for path in paths)
         await self._run([*command, *(["--sparse"] if sparse else []), "--", id], _LONG_TIMEOUT)
 
     async def fetch(self, id: str, descriptor: int) -> None:
@@ -596,12 +598,6 @@ def _path_below(source: Path, path: str) -> str:
         # restic's working directory has no symbolic links.
         parts = parts[len(source.parent.resolve().parts) :]
     return str(Path(*parts[1:]))
-
-
-def _count_later(id: str, times: Mapping[str, datetime]) -> int:
-    """The number of snapshots that are dated later than this one."""
-    own = next((time for other, time in times.items() if other.startswith(id)), None)
-    return sum(own is None or time > own for time in times.values())
 
 
 def _unexpected(finding: str) -> ResticError:

@@ -3,14 +3,13 @@
 import asyncio
 import http.client
 import secrets
-import ssl
 from contextlib import suppress
 from pathlib import PurePosixPath
 from urllib.parse import quote, urlsplit
 
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError, parse_url, s3_environment
-from flota.integrations.restic.listing import s3_request, sftp, sftp_cd, volume_names
+from flota.integrations.restic.listing import s3_request, sftp, sftp_cd, tls_context, volume_names
 from flota.integrations.restic.repository import Repository
 from flota.v1.backups_pb2 import BackupRepository
 
@@ -52,7 +51,7 @@ async def _write(access: BackupRepository, name: str) -> None:
 
 def _write_to_s3(access: BackupRepository, path: str) -> None:
     url = urlsplit(access.url.removeprefix("s3:"))._replace(path=quote(path)).geturl()
-    context = ssl.create_default_context(cadata=access.server_keys or None)
+    context = tls_context(access)
     s3_request("PUT", url, {}, s3_environment(access.credentials), context)
     # The key may be append-only.
     with suppress(OSError):

@@ -3,7 +3,6 @@
 import asyncio
 import http.client
 import os
-import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import PurePosixPath
@@ -12,7 +11,7 @@ from xml.etree import ElementTree
 
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError, parse_url, s3_environment
-from flota.integrations.restic.listing import s3_request, sftp, sftp_cd
+from flota.integrations.restic.listing import s3_request, sftp, sftp_cd, tls_context
 from flota.integrations.restic.outcome import Outcome, outcome_of
 from flota.v1.backups_pb2 import BackupRepository
 
@@ -86,9 +85,7 @@ class TargetFiles:
     async def _s3(self, method: str, path: str, query: Mapping[str, str]) -> bytes:
         def send() -> bytes:
             url = urlsplit(self._access.url.removeprefix("s3:"))._replace(path=quote(path)).geturl()
-            context = ssl.create_default_context(cadata=self._access.server_keys or None)
-            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-            return s3_request(method, url, query, s3_environment(self._access.credentials), context)
+            return s3_request(method, url, query, s3_environment(self._access.credentials), tls_context(self._access))
 
         return await asyncio.to_thread(send)
 

@@ -50,7 +50,7 @@ Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinToken
 Control/RebootNodes Control/CancelReboots
 NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/BuildImage
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume Backups/UndoRestore
-Backups/CheckBackupTarget
+Backups/CheckBackupTarget Backups/ListBackupFiles Backups/RestoreFiles
 Recoveries/PlanRecovery Recoveries/RecoverVolume Recoveries/StartRecoveredServices
 Recoveries/FinishRecovery
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade

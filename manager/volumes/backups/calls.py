@@ -1,8 +1,8 @@
 """The Backups service on the leader."""
 
 import copy
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -14,6 +14,7 @@ from flota.manager.eligibility.eligibility import next_task
 from flota.manager.homes.placement import home_writes, homes
 from flota.manager.homes.states import lineages
 from flota.manager.homes.states.reports import wait_for_report
+from flota.manager.nodecalls.calls import only
 from flota.manager.operations import Operations
 from flota.manager.operations.backup_targets import find_target, remove_target, repository_of
 from flota.manager.store import ReadTables, Transaction
@@ -27,13 +28,15 @@ from flota.manager.volumes.copies.plan import is_ready, why_no_failover
 from flota.model.command_lines import shell_words
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
-from flota.specs.errors import SpecError
+from flota.specs.errors import BadValue, SpecError
 from flota.specs.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import check_mount
+from flota.specs.volumes.backup_paths import normalized
 from flota.specs.volumes.backup_rules import check_plan
 from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
+    BackupFiles,
     BackupLocation,
     BackUpRequest,
     BackUpResponse,
@@ -42,14 +45,18 @@ from flota.v1.backups_pb2 import (
     CheckBackupTargetRequest,
     CheckBackupTargetResponse,
     ForgetSnapshotsRequest,
+    ListBackupFilesRequest,
     ListBackupsResponse,
     ListBackupStatusesResponse,
     ListBackupTargetsResponse,
     RemoveBackupsRequest,
     RemoveBackupTargetRequest,
+    RestoreFilesRequest,
+    RestoreSnapshotFilesResponse,
     RestoreVolumeRequest,
     RestoreVolumeResponse,
     SetBackupTargetRequest,
+    SnapshotFilesRequest,
     UndoRestoreRequest,
     VerifyRequest,
     VerifyResponse,
@@ -180,6 +187,48 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
             await self._until_reported(new_name, node)
         await self._store.update(lambda tx: _take_homes(tx, names, node))
         return answer
+
+    async def ListBackupFiles(self, request: ListBackupFilesRequest, context: Any) -> AsyncIterator[BackupFiles]:
+        """Raises the same errors as ListBackups."""
+        location, paths = request.location, _paths(request.paths)
+        _check_name(location.volume)
+        target = await self._target(location)
+        node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
+        # Release the repository before the listing, so that a slow reader does not hold up backups.
+        async with self._finder.holding(node, target, location.volume, request.snapshot_id, whole_set=False) as found:
+            asked = SnapshotFilesRequest(repository=repository, snapshot=found[location.volume], paths=paths)
+        async with aclosing(self._jobs.nodes.call(node.id, f"{NODE_SERVICE}ListSnapshotFiles", only(asked))) as parts:
+            async for part in parts:
+                yield BackupFiles.FromString(part)
+
+    async def RestoreFiles(self, request: RestoreFilesRequest, context: Any) -> RestoreVolumeResponse:
+        """Raises the same errors as RestoreVolume."""
+        location, volume, name = request.location, request.location.volume, request.name
+        _check_name(volume)
+        if not (paths := _paths(request.paths)):
+            raise InvalidArgument("no file is named: give its path")
+        if name == volume:
+            raise InvalidArgument(f"some files cannot take the place of volume {volume}: choose another name")
+        target = await self._target(location)
+        if name:
+            _check_name(name)
+            _check_restorable(self._store, name)
+        node = self._node(location, target) if name else in_place.node_for_files(volume, location.node_id, self._store)
+        asked = SnapshotFilesRequest(repository=repository_of(self._store, target, volume), paths=paths)
+        asked.name, asked.in_place = name or in_place.overwritten_name(volume, self._jobs.clock.now()), not name
+        async with self._finder.holding(node, target, volume, request.snapshot_id, whole_set=False) as found:
+            if not request.snapshot_id:
+                readers = services_of(name or volume, self._store)
+                ownership.check_readers(found, readers, self._store, ownership.FOR_RESTORE)
+            asked.snapshot.CopyFrom(found[volume])
+            # The options name the storage of the original volume.
+            asked.snapshot.ClearField("options")
+            method = f"{NODE_SERVICE}RestoreSnapshotFiles"
+            done = await self._jobs.nodes.ask(node.id, method, asked, RestoreSnapshotFilesResponse)
+        if done.created:
+            await self.adopt(asked.name, node, with_home=bool(name))
+        kept = {volume: asked.name} if done.created and not name else {}
+        return RestoreVolumeResponse(snapshot=found[volume], hostname=node_name(node), kept=kept)
 
     async def UndoRestore(self, request: UndoRestoreRequest, context: Any) -> RestoreVolumeResponse:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""
@@ -313,6 +362,13 @@ def _check_name(name: str) -> None:
         check_mount(Mount(type=Mount.TYPE_VOLUME, source=name, target="/data"))
     except SpecError as error:
         raise InvalidArgument(str(error)) from None
+
+
+def _paths(paths: Sequence[str]) -> list[str]:
+    try:
+        return normalized(paths)
+    except BadValue as error:
+        raise InvalidArgument(error.of("path")) from None
 
 
 def _check_command(command: str) -> None:

@@ -15,7 +15,7 @@ from flota.manager.store import ReadTables, StoreError, Transaction
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.backups.statuses import MAX_UNREADABLE
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound
-from flota.specs.volumes.backup_states import rival
+from flota.specs.volumes.backup_states import is_of_former, rival
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.restore_results import state_of
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
@@ -27,6 +27,7 @@ from flota.v1.backups_pb2 import (
     UnreadableBackup,
 )
 from flota.v1.objects_pb2 import Node, Service
+from flota.v1.recovery_pb2 import Recovery
 
 
 class Finder:
@@ -88,6 +89,7 @@ class Finder:
                 listing = await self.list(node, target, volume)
                 listed: Sequence[BackupSnapshot] = listing.snapshots
                 if not (id or origin):
+                    listed = _without_former(volume, listed, self._jobs.store)
                     listed = _of_lost_volume(volume, listed, self._jobs.store) or listed
                 with not_found(volume, target):
                     first = choose([one for one in listed if origin in ("", one.origin)], id, listing.unreadable)
@@ -122,6 +124,19 @@ def _check_is_latest(volume: str, chosen: BackupSnapshot, listed: Sequence[Backu
             f"volume {volume} went back in time between two backups, and each may have writes that the other lacks: "
             f"choose {earlier} from before, or {later} from after"
         )
+
+
+def _without_former(volume: str, listed: Sequence[BackupSnapshot], tables: ReadTables) -> list[BackupSnapshot]:
+    """Leave out the backups that were made of a volume after this swarm had replaced it."""
+    own = [status.last for status in tables.backup_statuses if status.volume == volume]
+    # A recovered volume may have no backup of its own yet.
+    recovery = next((cluster.recovery for cluster in tables.clusters), Recovery())
+    restored = {one.snapshot_id for one in recovery.volumes if one.done and one.snapshot_id}
+    # A share keeps its origin, which is no time.
+    former = [one.origin for one in listed if one.id in restored and created_at_of(one.origin).seconds]
+    if recovery.HasField("began_at"):
+        own.append(BackupSnapshot(origin=recovery.began_at.ToJsonString(), former_origins=former))
+    return [one for one in listed if one.id in restored or not any(is_of_former(one, last) for last in own)]
 
 
 def _of_lost_volume(volume: str, listed: Sequence[BackupSnapshot], tables: ReadTables) -> list[BackupSnapshot]:

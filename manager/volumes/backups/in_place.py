@@ -72,6 +72,21 @@ async def restore(jobs: BackupJobs, target: BackupTarget, request: RestoreVolume
     return answer
 
 
+def node_for_files(volume: str, node_id: str, tables: ReadTables) -> Node:
+    """Return the node on which single files may be put back into the volume. Raises NotFound, FailedPrecondition."""
+    _check_is_settled(volume, tables)
+    return _node_of(volume, node_id, tables)
+
+
+def overwritten_name(volume: str, now: float) -> str:
+    """The name of a volume for replaced files. `undo` refuses it, because it lacks all other files."""
+    return f"{volume}.overwritten-{_suffix(new_id(), now)}"
+
+
+def _suffix(id: str, now: float) -> str:
+    return f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{id[-4:]}"
+
+
 async def replace(store: Store, volume: str, source: str, node: Node, now: float) -> str:
     """Give a volume the data of the volume `source`, which disappears. Raises FlotaError, StoreError.
 
@@ -120,7 +135,7 @@ def _response(restore: VolumeRestore, node: Node, tables: ReadTables) -> Restore
 def _plan(sources: Mapping[str, str], node: Node, now: float, is_undo: bool = False) -> VolumeRestore:
     """`sources` maps each volume to the volume whose data it gets."""
     restore = VolumeRestore(id=new_id(), active=True, node_id=node.id)
-    suffix = f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime(now))}-{restore.id[-4:]}"
+    suffix = _suffix(restore.id, now)
     for name, source in sources.items():
         restore.swaps.add(name=name, restored=source, kept=f"{name}{_KEPT}{suffix}", undo=is_undo)
     return restore
@@ -153,8 +168,7 @@ def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
             raise FailedPrecondition(
                 f"volume {name} has driver options, so its files cannot be kept under another name"
             )
-        if any(home.restore.active or is_unfinished(home.move) for home in stored):
-            raise FailedPrecondition(f"volume {name} is being moved or restored: try again when that has finished")
+        _check_is_settled(name, tables)
         for task in homes.mounting(name, tables.tasks.by("node", node.id)):
             follows = any(home.name == name for home in homes.homes_of(task, tables))
             if not (follows or is_terminal(task) or is_global_reader(task, names, tables)):
@@ -162,6 +176,11 @@ def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
                 raise FailedPrecondition(
                     f"several tasks may write to volume {name}: first run `flota service stop {shell_words(service)}`"
                 )
+
+
+def _check_is_settled(name: str, tables: ReadTables) -> None:
+    if any(home.restore.active or is_unfinished(home.move) for home in tables.volume_homes.by("name", name)):
+        raise FailedPrecondition(f"volume {name} is being moved or restored: try again when that has finished")
 
 
 def _begin(tx: Transaction, restore: VolumeRestore, node: Node) -> None:

@@ -29,6 +29,7 @@ from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
 from flota.manager.volumes.backups.state_digest import StateDigest
 from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.specs.volumes.backup_states import is_of_former
 from flota.specs.volumes.history import head
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupUsers, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
@@ -294,6 +295,10 @@ class BackupJobs:
         if head(history).id:
             snapshot.branch_id, snapshot.branch_count = head(history).id, head(history).count
         snapshot.cluster_id = snapshot.origin = request.cluster_id
+        if (cluster := self.store.cluster) is not None and cluster.recovery.former_origins:
+            # The lost swarm has the same id, and may make backups again.
+            snapshot.origin = cluster.recovery.began_at.ToJsonString()
+            snapshot.former_origins.extend(cluster.recovery.former_origins)
         snapshot.node = own.description.hostname if own is not None else ""
         # Buffer the whole file first, because restic would store a broken pipe's data as a complete file.
         with os.fdopen(os.memfd_create("swarm", os.MFD_CLOEXEC), "wb") as file:
@@ -304,7 +309,9 @@ class BackupJobs:
                 await self._images.save(request, made)
             await repository.save(file.fileno(), snapshot, request.scheduled_by)
         is_later = partial(swarm_history.lacks, history)
-        await repository.tend(request.plan, made, request.scheduled_by, request.check, request.full_check, (), is_later)
+        await repository.tend(
+            request.plan, made, request.scheduled_by, request.check, request.full_check, (), is_later, is_of_former
+        )
         if self._images is not None:
             await self._images.tend(request, made)
         return made

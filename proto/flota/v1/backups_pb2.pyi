@@ -850,6 +850,123 @@ class RestoreVolumeRequest(_message.Message):
 Global___RestoreVolumeRequest: _TypeAlias = RestoreVolumeRequest  # noqa: Y015
 
 @_typing.final
+class ListBackupFilesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCATION_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    snapshot_id: _builtins.str
+    """As in RestoreVolumeRequest."""
+    @_builtins.property
+    def location(self) -> Global___BackupLocation: ...
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Files or directories, relative to the volume's root. Empty = all."""
+
+    def __init__(
+        self,
+        *,
+        location: Global___BackupLocation | None = ...,
+        snapshot_id: _builtins.str = ...,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["location", b"location"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["location", b"location", "paths", b"paths", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListBackupFilesRequest: _TypeAlias = ListBackupFilesRequest  # noqa: Y015
+
+@_typing.final
+class BackupFiles(_message.Message):
+    """BackupFiles is a part of the list of a backup's files."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class File(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PATH_FIELD_NUMBER: _builtins.int
+        TYPE_FIELD_NUMBER: _builtins.int
+        SIZE_BYTES_FIELD_NUMBER: _builtins.int
+        MODIFIED_AT_FIELD_NUMBER: _builtins.int
+        path: _builtins.str
+        """Relative to the volume's root."""
+        type: _builtins.str
+        """As restic names it: "file", "dir", "symlink" and so on."""
+        size_bytes: _builtins.int
+        @_builtins.property
+        def modified_at(self) -> _timestamp_pb2.Timestamp: ...
+        def __init__(
+            self,
+            *,
+            path: _builtins.str = ...,
+            type: _builtins.str = ...,
+            size_bytes: _builtins.int = ...,
+            modified_at: _timestamp_pb2.Timestamp | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["modified_at", b"modified_at"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["modified_at", b"modified_at", "path", b"path", "size_bytes", b"size_bytes", "type", b"type"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    FILES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupFiles.File]: ...
+    def __init__(
+        self,
+        *,
+        files: _abc.Iterable[Global___BackupFiles.File] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupFiles: _TypeAlias = BackupFiles  # noqa: Y015
+
+@_typing.final
+class RestoreFilesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCATION_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    snapshot_id: _builtins.str
+    """As in RestoreVolumeRequest."""
+    name: _builtins.str
+    """The name of a new volume for the files. Empty = put them into the location's volume, and keep the files that they
+    replace in the volume of RestoreVolumeResponse.kept.
+    """
+    @_builtins.property
+    def location(self) -> Global___BackupLocation: ...
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Files or directories, relative to the volume's root."""
+
+    def __init__(
+        self,
+        *,
+        location: Global___BackupLocation | None = ...,
+        snapshot_id: _builtins.str = ...,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["location", b"location"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["location", b"location", "name", b"name", "paths", b"paths", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreFilesRequest: _TypeAlias = RestoreFilesRequest  # noqa: Y015
+
+@_typing.final
 class UndoRestoreRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1608,6 +1725,62 @@ class RunTestMessage(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RunTestMessage: _TypeAlias = RunTestMessage  # noqa: Y015
+
+@_typing.final
+class SnapshotFilesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    IN_PLACE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """For a restore: the name of a new volume. It gets the restored files, or with `in_place` the replaced ones, if any."""
+    in_place: _builtins.bool
+    """Put the files into the repository's volume."""
+    @_builtins.property
+    def repository(self) -> Global___BackupRepository: ...
+    @_builtins.property
+    def snapshot(self) -> Global___BackupSnapshot: ...
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        repository: Global___BackupRepository | None = ...,
+        snapshot: Global___BackupSnapshot | None = ...,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+        name: _builtins.str = ...,
+        in_place: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["repository", b"repository", "snapshot", b"snapshot"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_place", b"in_place", "name", b"name", "paths", b"paths", "repository", b"repository", "snapshot", b"snapshot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotFilesRequest: _TypeAlias = SnapshotFilesRequest  # noqa: Y015
+
+@_typing.final
+class RestoreSnapshotFilesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATED_FIELD_NUMBER: _builtins.int
+    created: _builtins.bool
+    """Whether the new volume was created."""
+    def __init__(
+        self,
+        *,
+        created: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreSnapshotFilesResponse: _TypeAlias = RestoreSnapshotFilesResponse  # noqa: Y015
 
 @_typing.final
 class RestoreSnapshotRequest(_message.Message):

@@ -84,6 +84,16 @@ class BackupsStub:
                 request_serializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
                 _registered_method=True)
+        self.ListBackupFiles = channel.unary_stream(
+                '/flota.v1.Backups/ListBackupFiles',
+                request_serializer=flota_dot_v1_dot_backups__pb2.ListBackupFilesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.BackupFiles.FromString,
+                _registered_method=True)
+        self.RestoreFiles = channel.unary_unary(
+                '/flota.v1.Backups/RestoreFiles',
+                request_serializer=flota_dot_v1_dot_backups__pb2.RestoreFilesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
+                _registered_method=True)
         self.UndoRestore = channel.unary_unary(
                 '/flota.v1.Backups/UndoRestore',
                 request_serializer=flota_dot_v1_dot_backups__pb2.UndoRestoreRequest.SerializeToString,
@@ -162,6 +172,19 @@ class BackupsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListBackupFiles(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreFiles(self, request, context):
+        """Restores some files of a backup. No task is stopped.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UndoRestore(self, request, context):
         """Puts back the data that a restore in place has replaced. The response has no backups.
         """
@@ -229,6 +252,16 @@ def add_BackupsServicer_to_server(servicer, server):
             'RestoreVolume': grpc.unary_unary_rpc_method_handler(
                     servicer.RestoreVolume,
                     request_deserializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.SerializeToString,
+            ),
+            'ListBackupFiles': grpc.unary_stream_rpc_method_handler(
+                    servicer.ListBackupFiles,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.ListBackupFilesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.BackupFiles.SerializeToString,
+            ),
+            'RestoreFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreFiles,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.RestoreFilesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.SerializeToString,
             ),
             'UndoRestore': grpc.unary_unary_rpc_method_handler(
@@ -490,6 +523,60 @@ class Backups:
             target,
             '/flota.v1.Backups/RestoreVolume',
             flota_dot_v1_dot_backups__pb2.RestoreVolumeRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListBackupFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/flota.v1.Backups/ListBackupFiles',
+            flota_dot_v1_dot_backups__pb2.ListBackupFilesRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.BackupFiles.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Backups/RestoreFiles',
+            flota_dot_v1_dot_backups__pb2.RestoreFilesRequest.SerializeToString,
             flota_dot_v1_dot_backups__pb2.RestoreVolumeResponse.FromString,
             options,
             channel_credentials,
@@ -873,6 +960,16 @@ class NodeBackupsStub:
                 request_serializer=flota_dot_v1_dot_backups__pb2.RestoreSnapshotRequest.SerializeToString,
                 response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
                 _registered_method=True)
+        self.ListSnapshotFiles = channel.unary_stream(
+                '/flota.v1.NodeBackups/ListSnapshotFiles',
+                request_serializer=flota_dot_v1_dot_backups__pb2.SnapshotFilesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.BackupFiles.FromString,
+                _registered_method=True)
+        self.RestoreSnapshotFiles = channel.unary_unary(
+                '/flota.v1.NodeBackups/RestoreSnapshotFiles',
+                request_serializer=flota_dot_v1_dot_backups__pb2.SnapshotFilesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_backups__pb2.RestoreSnapshotFilesResponse.FromString,
+                _registered_method=True)
         self.SwapVolumes = channel.unary_unary(
                 '/flota.v1.NodeBackups/SwapVolumes',
                 request_serializer=flota_dot_v1_dot_objects__pb2.VolumeRestore.SerializeToString,
@@ -921,6 +1018,18 @@ class NodeBackupsServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListSnapshotFiles(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreSnapshotFiles(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SwapVolumes(self, request, context):
         """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed.
         """
@@ -962,6 +1071,16 @@ def add_NodeBackupsServicer_to_server(servicer, server):
                     servicer.RestoreSnapshot,
                     request_deserializer=flota_dot_v1_dot_backups__pb2.RestoreSnapshotRequest.FromString,
                     response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
+            'ListSnapshotFiles': grpc.unary_stream_rpc_method_handler(
+                    servicer.ListSnapshotFiles,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.SnapshotFilesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.BackupFiles.SerializeToString,
+            ),
+            'RestoreSnapshotFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreSnapshotFiles,
+                    request_deserializer=flota_dot_v1_dot_backups__pb2.SnapshotFilesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_backups__pb2.RestoreSnapshotFilesResponse.SerializeToString,
             ),
             'SwapVolumes': grpc.unary_unary_rpc_method_handler(
                     servicer.SwapVolumes,
@@ -1111,6 +1230,60 @@ class NodeBackups:
             '/flota.v1.NodeBackups/RestoreSnapshot',
             flota_dot_v1_dot_backups__pb2.RestoreSnapshotRequest.SerializeToString,
             google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSnapshotFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/flota.v1.NodeBackups/ListSnapshotFiles',
+            flota_dot_v1_dot_backups__pb2.SnapshotFilesRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.BackupFiles.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreSnapshotFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NodeBackups/RestoreSnapshotFiles',
+            flota_dot_v1_dot_backups__pb2.SnapshotFilesRequest.SerializeToString,
+            flota_dot_v1_dot_backups__pb2.RestoreSnapshotFilesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -49,6 +49,9 @@ class BackupsStub:
     RemoveBackups: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupsRequest, _empty_pb2.Empty]
     RestoreVolume: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreVolumeRequest, _backups_pb2.RestoreVolumeResponse]
     """Returns when the new volume has been reported to the managers."""
+    ListBackupFiles: _grpc.UnaryStreamMultiCallable[_backups_pb2.ListBackupFilesRequest, _backups_pb2.BackupFiles]
+    RestoreFiles: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreFilesRequest, _backups_pb2.RestoreVolumeResponse]
+    """Restores some files of a backup. No task is stopped."""
     UndoRestore: _grpc.UnaryUnaryMultiCallable[_backups_pb2.UndoRestoreRequest, _backups_pb2.RestoreVolumeResponse]
     """Puts back the data that a restore in place has replaced. The response has no backups."""
     VerifyBackup: _grpc.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]
@@ -74,6 +77,9 @@ class BackupsAsyncStub(BackupsStub):
     RemoveBackups: _aio.UnaryUnaryMultiCallable[_backups_pb2.RemoveBackupsRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     RestoreVolume: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreVolumeRequest, _backups_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
     """Returns when the new volume has been reported to the managers."""
+    ListBackupFiles: _aio.UnaryStreamMultiCallable[_backups_pb2.ListBackupFilesRequest, _backups_pb2.BackupFiles]  # type: ignore[assignment]
+    RestoreFiles: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreFilesRequest, _backups_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
+    """Restores some files of a backup. No task is stopped."""
     UndoRestore: _aio.UnaryUnaryMultiCallable[_backups_pb2.UndoRestoreRequest, _backups_pb2.RestoreVolumeResponse]  # type: ignore[assignment]
     """Puts back the data that a restore in place has replaced. The response has no backups."""
     VerifyBackup: _aio.UnaryUnaryMultiCallable[_backups_pb2.VerifyRequest, _backups_pb2.VerifyResponse]  # type: ignore[assignment]
@@ -150,6 +156,21 @@ class BackupsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backups_pb2.RestoreVolumeResponse, _abc.Awaitable[_backups_pb2.RestoreVolumeResponse]]:
         """Returns when the new volume has been reported to the managers."""
+
+    @_abc_1.abstractmethod
+    def ListBackupFiles(
+        self,
+        request: _backups_pb2.ListBackupFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_backups_pb2.BackupFiles], _abc.AsyncIterator[_backups_pb2.BackupFiles]]: ...
+
+    @_abc_1.abstractmethod
+    def RestoreFiles(
+        self,
+        request: _backups_pb2.RestoreFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.RestoreVolumeResponse, _abc.Awaitable[_backups_pb2.RestoreVolumeResponse]]:
+        """Restores some files of a backup. No task is stopped."""
 
     @_abc_1.abstractmethod
     def UndoRestore(
@@ -275,6 +296,8 @@ class NodeBackupsStub:
     ChangeKeys: _grpc.UnaryUnaryMultiCallable[_backups_pb2.ChangeKeysRequest, _backups_pb2.ChangeKeysResponse]
     """Idempotent."""
     RestoreSnapshot: _grpc.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]
+    ListSnapshotFiles: _grpc.UnaryStreamMultiCallable[_backups_pb2.SnapshotFilesRequest, _backups_pb2.BackupFiles]
+    RestoreSnapshotFiles: _grpc.UnaryUnaryMultiCallable[_backups_pb2.SnapshotFilesRequest, _backups_pb2.RestoreSnapshotFilesResponse]
     SwapVolumes: _grpc.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]
     """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed."""
     RequireFiles: _grpc.UnaryUnaryMultiCallable[_types_pb2.Volume, _empty_pb2.Empty]
@@ -293,6 +316,8 @@ class NodeBackupsAsyncStub(NodeBackupsStub):
     ChangeKeys: _aio.UnaryUnaryMultiCallable[_backups_pb2.ChangeKeysRequest, _backups_pb2.ChangeKeysResponse]  # type: ignore[assignment]
     """Idempotent."""
     RestoreSnapshot: _aio.UnaryUnaryMultiCallable[_backups_pb2.RestoreSnapshotRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    ListSnapshotFiles: _aio.UnaryStreamMultiCallable[_backups_pb2.SnapshotFilesRequest, _backups_pb2.BackupFiles]  # type: ignore[assignment]
+    RestoreSnapshotFiles: _aio.UnaryUnaryMultiCallable[_backups_pb2.SnapshotFilesRequest, _backups_pb2.RestoreSnapshotFilesResponse]  # type: ignore[assignment]
     SwapVolumes: _aio.UnaryUnaryMultiCallable[_objects_pb2.VolumeRestore, _empty_pb2.Empty]  # type: ignore[assignment]
     """Idempotent. If the call fails with FAILED_PRECONDITION, no volume has changed."""
     RequireFiles: _aio.UnaryUnaryMultiCallable[_types_pb2.Volume, _empty_pb2.Empty]  # type: ignore[assignment]
@@ -338,6 +363,20 @@ class NodeBackupsServicer(metaclass=_abc_1.ABCMeta):
         request: _backups_pb2.RestoreSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]: ...
+
+    @_abc_1.abstractmethod
+    def ListSnapshotFiles(
+        self,
+        request: _backups_pb2.SnapshotFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_backups_pb2.BackupFiles], _abc.AsyncIterator[_backups_pb2.BackupFiles]]: ...
+
+    @_abc_1.abstractmethod
+    def RestoreSnapshotFiles(
+        self,
+        request: _backups_pb2.SnapshotFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backups_pb2.RestoreSnapshotFilesResponse, _abc.Awaitable[_backups_pb2.RestoreSnapshotFilesResponse]]: ...
 
     @_abc_1.abstractmethod
     def SwapVolumes(

@@ -157,3 +157,23 @@ def test_postgresql_on_two_volumes_is_verified_and_restored_as_a_set(lab: Lab) -
         assert "could not run" in killed.result(timeout=180)
     wait_until(lambda: not leftovers(lab), "the cleanup", limit=120)
     m1.flota("service", "rm", "db")
+
+
+def test_a_deleted_file_comes_back_while_the_task_runs(lab: Lab) -> None:
+    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
+    mount = ("--mount", "source=uploads,target=/data")
+    m1.flota("service", "create", "--name", "uploads", *ON_W1, *mount, "busybox:latest", "sleep", "1d")
+    m1.flota("exec", "uploads", "sh", "-c", "cd /data; mkdir docs; echo saved | tee docs/deleted docs/changed other")
+    m1.flota("volume", "backup", "create", "uploads")
+    m1.flota("exec", "uploads", "sh", "-c", "cd /data; rm docs/deleted; echo later | tee docs/changed other")
+    task, restore = m1.flota("service", "ps", "-q", "uploads"), ("volume", "backup", "restore", "--path", "/docs")
+    listed = m1.flota("volume", "backup", "ls", "--files", "-q", "uploads")
+    assert listed.split() == ["docs", "docs/changed", "docs/deleted", "other"]
+    assert "needs either --in-place" in refusal(m1, *restore, "uploads")
+    kept = re.search(r"uploads\.overwritten-[\w-]+", m1.flota(*restore, "--in-place", "uploads"))[0]
+    files = ("/data/docs/deleted", "/data/docs/changed", "/data/other")
+    assert m1.flota("exec", "uploads", "cat", *files).split() == ["saved", "saved", "later"]
+    assert (data_of(w1, kept) / "docs/changed").read_text() == "later\n"
+    assert m1.flota("service", "ps", "-q", "uploads") == task
+    assert "invalid volume" in refusal(m1, "volume", "backup", "restore", "--undo", kept)
+    m1.flota("service", "rm", "uploads")

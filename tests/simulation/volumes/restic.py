@@ -1,7 +1,4 @@
-"""A fake restic: repositories in memory, with the commands that flota runs.
-
-`forget` follows "Removing snapshots according to a policy" in restic's manual.
-"""
+"""A fake restic: repositories in memory, with the commands that flota runs."""
 
 import asyncio
 import json
@@ -14,8 +11,6 @@ from pathlib import Path
 
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.outcome import Outcome
-
-_BUCKETS = {"hourly": "%Y%m%d%H", "daily": "%Y%m%d", "weekly": "%G%V", "monthly": "%Y%m", "yearly": "%Y"}
 
 
 @dataclass(frozen=True)
@@ -124,20 +119,7 @@ class Restic:
         ]
 
     def _forget(self, volume, command, _):
-        if "--" in command:
-            self.kept[volume] = [one for one in self.kept[volume] if one.id not in command]
-            return None
-        newest_first, keep = sorted(self._selected(volume, command), key=lambda one: one.time, reverse=True), []
-        for option in (word for word in command if word.startswith("--keep-")):
-            period, _, count = option.removeprefix("--keep-").partition("=")
-            buckets = {}
-            for one in newest_first:
-                buckets.setdefault(one.id if period == "last" else one.time.strftime(_BUCKETS[period]), one)
-            keep += list(buckets.values())[: int(count)]
-        expired = [snapshot for snapshot in newest_first if snapshot not in keep]
-        if "--dry-run" not in command:
-            self.kept[volume] = [snapshot for snapshot in self.kept[volume] if snapshot not in expired]
-        return [{"remove": [{"id": snapshot.id} for snapshot in expired]}]
+        self.kept[volume] = [one for one in self.kept[volume] if one.id not in command]
 
     def _restore(self, volume, command, _):
         [snapshot] = (one for one in self.kept[volume] if one.id == command[-1])

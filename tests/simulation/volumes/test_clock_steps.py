@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from flota.integrations.restic import repository
+from flota.integrations.restic import repository, retention
 from flota.manager.volumes.backups import statuses
 from flota.v1.backups_pb2 import BackupLocation
 from tests.simulation.orchestration.clocks import YEAR, LeadersClock
@@ -50,12 +50,12 @@ def test_backups_survive_clock_steps(seed):
 
 
 def _none_is_later(*_):
-    return 0
+    return set()
 
 
 BUGS = {
     "a backup was skipped": (statuses, "MAX_SKEW", 1000 * 86400),
-    "retention removed too much": (repository, "_count_later", _none_is_later),
+    "retention removed too much": (retention, "_dated_later", _none_is_later),
     "an older backup": (repository, "in_order", lambda found: sorted(found, key=lambda one: one.time.seconds)),
 }
 

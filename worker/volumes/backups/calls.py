@@ -11,10 +11,10 @@ the directory and releases the reference.
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -25,11 +25,13 @@ from flota.base.background import in_thread, to_the_end
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.keys import change_keys
 from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.streams import list_files
 from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
-from flota.specs.volumes.backup_states import outlasts_retention, set_history
+from flota.specs.volumes.backup_states import is_of_former, outlasts_retention, set_history
 from flota.v1 import backups_pb2_grpc, types_pb2
 from flota.v1.backups_pb2 import (
+    BackupFiles,
     BackupRepository,
     BackUpResponse,
     BackupSnapshot,
@@ -37,8 +39,10 @@ from flota.v1.backups_pb2 import (
     ChangeKeysResponse,
     ForgetSnapshotsRequest,
     ListBackupsResponse,
+    RestoreSnapshotFilesResponse,
     RestoreSnapshotRequest,
     SaveVolumeRequest,
+    SnapshotFilesRequest,
 )
 from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Mount
@@ -47,7 +51,7 @@ from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes import disk_errors, driver_mounts, histories, origins
-from flota.worker.volumes.backups import disk_reserve, external, restored, swap
+from flota.worker.volumes.backups import disk_reserve, external, restored, single_files, swap
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.space import NoSpace
@@ -136,6 +140,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                     asked.full_check,
                     asked.protected_ids,
                     partial(outlasts_retention, newest=job.made.snapshot),
+                    is_of_former,
                 )
         for job in jobs[1:]:
             jobs[0].made.others[job.volume].CopyFrom(job.made)
@@ -238,6 +243,51 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                     data = await download(work)
                 await to_the_end(self._install(name, data, snapshot, name == request.repository.volume))
         return Empty()
+
+    async def ListSnapshotFiles(self, request: SnapshotFilesRequest, context: Any) -> AsyncIterator[BackupFiles]:
+        """See `list_files`."""
+        with self._explained():
+            repository = await self._open(request.repository)
+            async with aclosing(list_files(repository, request.snapshot.id, request.paths)) as parts:
+                async for part in parts:
+                    yield part
+
+    async def RestoreSnapshotFiles(self, request: SnapshotFilesRequest, context: Any) -> RestoreSnapshotFilesResponse:
+        """Restore some files into a new volume, or into their own. Also raises AlreadyExists."""
+        name, own = request.name, request.repository.volume
+        with self._explained(), disk_errors.noted(self._volumes, [own] if request.in_place else ()):
+            check_name(name)
+            await asyncio.to_thread(self._check_free, name)
+            async with self._workspace() as work:
+                volume = await self._hold_for_files(own, work) if request.in_place else None
+                repository = await self._open(request.repository)
+                files = await restored.download(repository, request.snapshot, work, request.paths)
+                if volume is None:
+                    await to_the_end(self._install(name, files, request.snapshot, has_own_name=False))
+                else:
+                    await to_the_end(self._put_back(files, volume, name, work))
+            return RestoreSnapshotFilesResponse(created=await asyncio.to_thread(self._volumes.get, name) is not None)
+
+    async def _hold_for_files(self, name: str, work: Path) -> Volume:
+        if (volume := await self._volumes.hold_existing(work.name, name)) is None or volume.copy_of:
+            raise VolumeNotFound.of("volume", name, f"no such volume on {self._hostname}: {name}")
+        if obstacle := await asyncio.to_thread(self._copies.obstacle, volume):
+            raise FailedPrecondition(f"{obstacle}: restore the files into a new volume")
+        return volume
+
+    async def _put_back(self, files: Path, volume: Volume, kept_name: str, work: Path) -> None:
+        @cache
+        def kept() -> Path:
+            labels = {key: value for key, value in volume.labels.items() if key != ANONYMOUS}
+            self._volumes.create_files(Volume(kept_name, datetime.now(UTC).isoformat(), labels))
+            return self._volumes.mountpoint(kept_name)
+
+        # `use` records the write, so that the volume's copies count as older.
+        data = await self._volumes.use(work.name, Mount(source=volume.name, volume_nocopy=True), work)
+        try:
+            await asyncio.to_thread(single_files.put_back, files, data, kept)
+        finally:
+            self._volumes.changed()
 
     async def RequireFiles(self, request: types_pb2.Volume, context: Any) -> Empty:
         """Check the storage of a volume with driver options. Neither creates the volume nor marks its storage."""

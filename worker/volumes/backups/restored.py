@@ -3,11 +3,12 @@
 import asyncio
 import os
 import stat
+from collections.abc import Sequence
 from pathlib import Path
 
 from flota.base.background import in_thread
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.repository import VOLUME_ROOT, Repository
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.worker.runtime import processes
 from flota.worker.volumes import space
@@ -53,15 +54,23 @@ async def needed_bytes(repository: Repository, snapshot: BackupSnapshot) -> int:
     return max(0, snapshot.size_bytes - snapshot.hole_bytes * keeps_holes)
 
 
-async def download(repository: Repository, snapshot: BackupSnapshot, work: Path) -> Path:
-    """Restore into the empty directory `work`, and return the volume's root. Raises ResticError, NoSpace, OSError."""
-    await asyncio.to_thread(space.require, work, "the restore", await needed_bytes(repository, snapshot))
+async def download(repository: Repository, snapshot: BackupSnapshot, work: Path, paths: Sequence[str] = ()) -> Path:
+    """Restore all files, or only `paths`, into the empty directory `work`, and return the volume's root.
+
+    Raises ResticError, NoSpace, OSError.
+    """
+    await asyncio.to_thread(
+        space.require, work, "the restore", 0 if paths else await needed_bytes(repository, snapshot)
+    )
     sparse = await repository.restores_holes()
     # syncfs(2) reports a failed write that another process has already seen only to descriptors that were open then.
     descriptor = await asyncio.to_thread(os.open, work, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         async with space.watching(work, "the restore"):
-            await repository.restore(snapshot.id, work, sparse)
+            await repository.restore(snapshot.id, work, sparse, paths)
+        for path in paths:
+            if not await asyncio.to_thread(os.path.lexists, work / VOLUME_ROOT / path):
+                raise ResticError(f"backup {snapshot.id[:8]} has no {path!r}")
         data = await finish(work, dig_holes=not sparse)
         await asyncio.to_thread(system.sync_file_system, descriptor)
     finally:

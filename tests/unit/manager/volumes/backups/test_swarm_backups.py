@@ -8,10 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from flota.integrations.restic import program
+from flota.integrations.restic.repository import Repository, choose
+from flota.manager.operations.backup_targets import repository_of
 from flota.manager.volumes.backups import images
 from flota.manager.volumes.backups.jobs import BackupJobs, Cause
 from flota.manager.volumes.backups.series import on_request
 from flota.rpc.errors import Unavailable
+from flota.specs.volumes.backup_states import without_former
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.control_pb2 import CreateBackupMessage
 from flota.v1.local_pb2 import SaveImageMessage, SaveImageRequest
@@ -204,3 +207,19 @@ async def test_backups_after_changes_keep_to_the_plans_count_and_displace_no_sch
 
 def test_a_manual_backup_of_the_swarm_goes_to_the_named_target():
     assert on_request(Leader().store, "usb", "", "").plan.to == "usb"
+
+
+@on_virtual_time
+async def test_a_recovered_swarm_and_the_former_one_keep_their_own_backups(restic):
+    former = Leader()
+    await former.back_up()
+    await asyncio.sleep(10)
+    recovered = Leader()
+    recovery = {"began_at": {"seconds": int(CLOCK.now())}, "started": True, "former_origins": ["swarm"]}
+    await put(recovered.store, cluster(recovery=recovery))
+    made = [(await leader.back_up()).snapshot.id for leader in (recovered, former, former)]
+    assert [one.id for one in restic.kept["swarm"]] == [made[0], made[2]]
+    listed = await Repository(repository_of(recovered.store, NAS, "")).snapshots()
+    assert choose(without_former(listed), "").id == made[0]
+    newest = (await recovered.back_up()).snapshot.id
+    assert [one.id for one in restic.kept["swarm"]] == [newest]
