@@ -29,7 +29,7 @@ def failures(node: LabNode, *command: str) -> list[dict[str, str]]:
 def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
     lab = make_lab(1, 1, swarm=False)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
-    m1.flota("swarm", "init", "--advertise-addr", m1.address)
+    m1.flota("swarm", "init", "--no-encrypt-networks", "--advertise-addr", m1.address)
     what = ("--stop-signal", "KILL", "-p", "8080:80", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin")
     m1.flota("service", "create", "--quiet", "--name", "web", *what)
     for node, host in ((m1, 49), (w1, 50)):
