@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import click
 
 from flota.cli.arguments.options import result_format_option
@@ -9,7 +11,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
-from flota.cli.swarm.options import address_options, checked_address
+from flota.cli.swarm.options import TESTED_BY_CALLER, address_options, checked_address
 
 # A token has 85 characters; the limit keeps an endless device from being read for ever.
 _TOO_LONG = 4096
@@ -75,7 +77,7 @@ async def join(
     )
     for warning in answer.warnings:
         session.warn(warning)
-    if not answer.was_member:
+    if not answer.was_member and not os.environ.get(TESTED_BY_CALLER):
         await warn_of_closed_paths(session)
     if form:
         from flota.cli.output.objects import print_object

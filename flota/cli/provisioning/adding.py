@@ -22,6 +22,7 @@ from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.packages import Packages
 from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import Machine, MachineFailed, connected
+from flota.cli.swarm.options import TESTED_BY_CALLER
 from flota.cli.upgrade.packages import PackageFile, package_folder
 from flota.client import lookup
 from flota.client.errors import ClientError
@@ -322,6 +323,8 @@ class _Joining:
         managers = _managers(await _nodes(session))
         candidate.say("joining")
         join = (
+            "env",
+            f"{TESTED_BY_CALLER}=1",
             "flota",
             "swarm",
             "join",

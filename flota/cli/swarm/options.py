@@ -16,6 +16,8 @@ from flota.specs.settings.swarm import SWARM_SETTINGS
 F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT_PORT = 2377
+# `node add` sets it for `swarm join`, because it tests all nodes itself. An earlier release would refuse a flag.
+TESTED_BY_CALLER = "_FLOTA_JOIN_TESTED_BY_CALLER"
 
 
 def address_options(function: F) -> F:
