@@ -76,7 +76,9 @@ def deploy_changes(
     return changes
 
 
-def removal_changes(existing: StackState, detach: bool, revisions: Iterable[StoredRevision] = ()) -> list[StackChange]:
+def removal_changes(
+    existing: StackState, detach: bool, revisions: Iterable[StoredRevision] = (), with_volumes: bool = False
+) -> list[StackChange]:
     """Return the changes that remove a stack. With `detach`, wait for tasks only if a removal needs it. Slow."""
     external = [(kind, full_name(obj)) for kind, obj in external_by_hand(existing, revisions)]
     generated = sorted(name for name, secret in existing.secrets.items() if is_generated(secret))
@@ -91,6 +93,7 @@ def removal_changes(existing: StackState, detach: bool, revisions: Iterable[Stor
     changes += [
         _warning(f"the generated secret {name} is kept, as volumes are (`flota secret rm` removes it)")
         for name in generated
+        if not with_volumes
     ]
     changes += [
         _warning(f"the external {kind} {name} is kept, as it was made by hand (`flota {kind} rm` removes it)")

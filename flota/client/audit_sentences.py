@@ -34,6 +34,7 @@ _PHRASES = {
     "PutPackage": "upload a package to node {}",
     "RedeemCode": "get a certificate by {}",
     "RemoveBackups": "remove backups of {}",
+    "RemoveStackVolumes": "remove the volumes of stack {}",
     "RenewCertificate": "renew a certificate",
     "RestoreFiles": "restore files of {}",
     "RestoreVolume": "restore a backup of {}",

@@ -12,7 +12,7 @@ STACK = "com.docker.stack.namespace"
 SHARED = "flota.shared-with"
 # A salted hash of a secret's content, written by `stack deploy`.
 FINGERPRINT = "flota.stack.fingerprint"
-# Marks a secret from `x-generate`. Neither a deploy nor `stack rm` removes it: data in a volume may depend on it.
+# Marks a secret from `x-generate`. No deploy or plain `stack rm` removes it: data in a volume may depend on it.
 GENERATED = "flota.stack.generated"
 # A service's aliases from `container_name` that could become the name of another stack's service, joined by commas.
 ADDED_NAMES = "flota.stack.added-names"

@@ -146,7 +146,7 @@ class Stacks(ControlBase):
     async def RemoveStack(self, request: api.RemoveStackRequest, context: Any) -> api.RemoveStackResponse:
         """Accept the removal of a stack. Raises OutOfSequence (ask again), PermissionDenied."""
         with self._submission("RemoveStack", request) as submission:
-            await submission.remove()
+            await submission.remove(with_volumes=request.with_volumes)
         return api.RemoveStackResponse(run_id=submission.run_id)
 
     async def DecideRelease(self, request: api.DecideReleaseRequest, context: Any) -> api.DecideReleaseResponse:

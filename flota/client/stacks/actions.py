@@ -130,9 +130,12 @@ async def roll_back(
 
 
 async def remove(
-    session: Session, name: str, detach: bool = False, reporter: Reporter | None = None
+    session: Session, name: str, detach: bool = False, reporter: Reporter | None = None, *, with_volumes: bool = False
 ) -> list[str] | None:
-    """Remove a stack. Returns a line for each object that could not be removed; None if there is no such stack."""
+    """Remove a stack. Returns a line for each object that could not be removed; None if there is no such stack.
+
+    `with_volumes` says that the caller removes the stack's data next (data.py).
+    """
     reporter = reporter or SessionReporter(session)
     if not name:
         # An empty name, used as a filter, would select every stack.
@@ -143,7 +146,7 @@ async def remove(
         return None
 
     async def call(run_options: api.RunOptions) -> str:
-        request = api.RemoveStackRequest(name=name, options=run_options)
+        request = api.RemoveStackRequest(name=name, options=run_options, with_volumes=with_volumes)
         return (await session.control.RemoveStack(request)).run_id
 
     run_id = await submit(session, name, _run_options(Options(detach=detach)), reporter, call)

@@ -39,7 +39,7 @@ Control/SuspendStack Control/QueueForStack Control/PlanStack
 Control/CreateRunTask Control/CreateDebugTask Tasks/Exec Tasks/Attach Tasks/Forward Tasks/Copy
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
-NodeVolumes/ImportVolume NodeVolumes/ExportVolume
+NodeVolumes/ImportVolume NodeVolumes/ExportVolume NodeVolumes/RemoveStackVolumes
 Backups/BackUp Backups/ListBackups Backups/VerifyBackup Backups/VerifyCopy
 NodeDisks/GetDiskUsage NodeDisks/PurgeLogs
 """

@@ -24,6 +24,7 @@ from flota.manager.controllers.stacks.supplied_inputs import CommitInputs, Input
 from flota.manager.controllers.stacks.writes import add_proofs
 from flota.manager.findings.change import changes_in
 from flota.manager.findings.services import of_changes
+from flota.manager.homes.placement import stack_volumes
 from flota.manager.operations import Operation, git_sync
 from flota.manager.operations.operation import commit
 from flota.manager.store import Store, Transaction
@@ -87,6 +88,10 @@ class Submission:
     _is_idle: bool = field(default=False, init=False)
     # None unless the request comes from files.
     _explicit_restarts: Sequence[str] | None = field(default=None, init=False)
+    _external_secrets: Sequence[str] | None = field(default=None, init=False)
+    # The volumes of the stack's history, and those of this request.
+    _past_mounts: stack_volumes.Mounts = field(default_factory=dict, init=False)
+    _new_mounts: stack_volumes.Mounts = field(default_factory=dict, init=False)
 
     async def deploy(
         self, given: DeployInput, source: str, plan_digest: str = "", logins: Mapping[str, str] | None = None
@@ -108,6 +113,8 @@ class Submission:
         if not goes_back:
             names = {spec.annotations.name for spec in planned.stack.services}
             self._explicit_restarts = sorted(names.intersection(planned.stack.explicit_restarts))
+            self._external_secrets = sorted(name for kind, name in planned.stack.external if kind == "secret")
+        self._new_mounts = stack_volumes.mounted_by(self.name, planned.stack.services)
         run.release.state = Release.STATE_DEPLOYING
         # Rolling back a failed rollback would return to the rejected version.
         run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
@@ -199,7 +206,7 @@ class Submission:
         services = planned.state.services
         return {name: git_sync.declared_form(self.store, service.spec) for name, service in services.items()}
 
-    async def remove(self) -> None:
+    async def remove(self, *, with_volumes: bool = False) -> None:
         """Accept the removal of the stack."""
         if not self.name:
             raise InvalidArgument("no stack is named")
@@ -207,7 +214,7 @@ class Submission:
         if run is not None:
             state = state_of(self.store, self.name)
             past = revisions(self.store, self.name)
-            changes = await asyncio.to_thread(removal_changes, state, self.options.detach, past)
+            changes = await asyncio.to_thread(removal_changes, state, self.options.detach, past, with_volumes)
             tx = await self._try(state, changes)
             findings = await of_changes(tx, self.op, changes_in(tx))
             await self._accept(run, state, changes, limited(findings))
@@ -257,6 +264,9 @@ class Submission:
     ) -> None:
         for finding in findings:
             run.events.add(kind=StackEvent.KIND_WARNING, text=finding, finding=finding.to_message())
+        self._past_mounts = await asyncio.to_thread(
+            stack_volumes.of_revisions, self.name, revisions(self.store, self.name)
+        )
         add_proofs(changes, self.op.proofs)
         run.pending_services.extend(service_names(changes))
         try:
@@ -320,6 +330,9 @@ class Submission:
         remember_notes(stack, (Finding.from_message(event.finding) for event in run.events))
         if self._explicit_restarts is not None:
             stack.explicit_restarts[:] = self._explicit_restarts
+        if self._external_secrets is not None:
+            stack.mounts.external_secrets[:] = self._external_secrets
+        stack_volumes.record(tx, stack, self._past_mounts, self._new_mounts)
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)
         (tx.create if stored is None else tx.update)(stack)

@@ -9,6 +9,7 @@ import copy
 from collections.abc import Mapping
 
 from flota.manager.access.permissions import check_stack, is_admin, needs_role
+from flota.manager.homes.placement.stack_volumes import is_record_needed
 from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
 from flota.model.stack_records import RECORD
@@ -138,6 +139,23 @@ def remove_as_config(tx: Transaction, op: Operation, id: str) -> None:
     if not is_admin(caller) and tx.services.by("stack", name):
         raise needs_role(caller, f"removing a revision of the running stack {name}")
     tx.remove(revision)
-    stack = tx.stacks.by_name(name)
-    if stack is not None and not tx.stack_revisions.by("stack", name) and not tx.stack_runs.by("stack", name):
+    if (stack := tx.stacks.by_name(name)) is not None and is_removed(tx, stack):
+        # Docker's client has removed the stack. Only the record of its volumes may stay.
+        tx.update(Stack(id=stack.id, meta=stack.meta, name=name, mounts=stack.mounts))
+        forget(tx, name)
+
+
+def is_removed(tables: Store | Transaction, stack: Stack) -> bool:
+    """Whether a stack has neither a history nor a run."""
+    return not tables.stack_revisions.by("stack", stack.name) and not tables.stack_runs.by("stack", stack.name)
+
+
+def is_forgotten(tables: Store | Transaction, stack: Stack) -> bool:
+    """Whether nothing needs the stack's object any longer."""
+    return is_removed(tables, stack) and not is_record_needed(tables, stack)
+
+
+def forget(tx: Transaction, name: str) -> None:
+    """Remove the stack's object, unless something needs it."""
+    if (stack := tx.stacks.by_name(name)) is not None and is_forgotten(tx, stack):
         tx.remove(stack)

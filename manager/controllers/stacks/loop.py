@@ -1,5 +1,6 @@
 """The leader's loop for stacks: starts a runner for each unfinished run, adopts revisions, removes leftovers."""
 
+import asyncio
 from collections.abc import Iterator
 from functools import partial
 
@@ -82,12 +83,13 @@ class StackController(KeyedController[str]):
                     tx.remove(batch)
             for run in filter(None, map(tx.stack_runs.get, runs[:MAX_CHANGES_PER_TRANSACTION])):
                 tx.remove(run)
-                stack = tx.stacks.by_name(run.stack)
-                if stack is not None and stack.run_id == run.id and not tx.stack_revisions.by("stack", run.stack):
-                    tx.remove(stack)
 
         if batches or runs:
             await store.update(change)
+        for stack in list(store.stacks):
+            if history.is_forgotten(store, stack):
+                await store.update(partial(history.forget, name=stack.name))
+            await asyncio.sleep(0)
 
 
 def _matters(event: Event) -> bool:

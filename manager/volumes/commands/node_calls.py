@@ -8,6 +8,7 @@ from flota.manager.access.volume_rights import admit_volume, stack_of_volume
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.volumes.commands import acceptance
 from flota.manager.volumes.commands.data_calls import DataCalls
+from flota.manager.volumes.commands.stack_data import StackData
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.ownership import STACK
@@ -24,6 +25,8 @@ from flota.v1.volumes_pb2 import (
     ListNodeVolumesRequest,
     PruneNodeVolumesRequest,
     RemoveNodeVolumeRequest,
+    RemoveStackVolumesRequest,
+    RemoveStackVolumesResponse,
 )
 
 _SERVICE = "/flota.v1.Agent/"
@@ -74,6 +77,10 @@ class VolumeCalls(DataCalls, volumes_pb2_grpc.NodeVolumesServicer):
         return await self._nodes.ask(
             _node(request.node_id), f"{_SERVICE}RemoveVolume", request.request, RemoveVolumeResponse
         )
+
+    async def RemoveStackVolumes(self, request: RemoveStackVolumesRequest, context: Any) -> RemoveStackVolumesResponse:
+        """Remove a removed stack's volumes from all nodes. A node's failure is part of the response."""
+        return await StackData(self._store, self._nodes, current_caller(), request.name).remove(dry_run=request.dry_run)
 
     async def PruneVolumes(self, request: PruneNodeVolumesRequest, context: Any) -> PruneVolumesResponse:
         """Remove the node's unused volumes. A stack-scoped caller prunes only the volumes of its own stacks."""

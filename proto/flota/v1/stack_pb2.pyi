@@ -304,6 +304,38 @@ class Stack(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class Mounts(_message.Message):
+        """What `stack rm --volumes` decides by. Volume names may have templates."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        OWN_FIELD_NUMBER: _builtins.int
+        EXTERNAL_FIELD_NUMBER: _builtins.int
+        EXTERNAL_SECRETS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def own(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """The volumes that deploys have mounted, by what the last deploy that had the volume declared."""
+
+        @_builtins.property
+        def external(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        @_builtins.property
+        def external_secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """The secrets that the newest deploy from files calls external."""
+
+        def __init__(
+            self,
+            *,
+            own: _abc.Iterable[_builtins.str] | None = ...,
+            external: _abc.Iterable[_builtins.str] | None = ...,
+            external_secrets: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["external", b"external", "external_secrets", b"external_secrets", "own", b"own"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -312,6 +344,7 @@ class Stack(_message.Message):
     HAD_COMMITTED_ENV_FILE_FIELD_NUMBER: _builtins.int
     SHOWN_NOTES_FIELD_NUMBER: _builtins.int
     EXPLICIT_RESTARTS_FIELD_NUMBER: _builtins.int
+    MOUNTS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     run_id: _builtins.str
@@ -332,6 +365,8 @@ class Stack(_message.Message):
     def explicit_restarts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """StackSpec.explicit_restarts of the newest deploy from files."""
 
+    @_builtins.property
+    def mounts(self) -> Global___Stack.Mounts: ...
     def __init__(
         self,
         *,
@@ -343,10 +378,11 @@ class Stack(_message.Message):
         had_committed_env_file: _builtins.bool = ...,
         shown_notes: _abc.Iterable[_builtins.bytes] | None = ...,
         explicit_restarts: _abc.Iterable[_builtins.str] | None = ...,
+        mounts: Global___Stack.Mounts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "release", b"release"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "mounts", b"mounts", "release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["explicit_restarts", b"explicit_restarts", "had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "name", b"name", "release", b"release", "run_id", b"run_id", "shown_notes", b"shown_notes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explicit_restarts", b"explicit_restarts", "had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "mounts", b"mounts", "name", b"name", "release", b"release", "run_id", b"run_id", "shown_notes", b"shown_notes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1729,7 +1765,10 @@ class RemoveStackRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    WITH_VOLUMES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    with_volumes: _builtins.bool
+    """The caller goes on with RemoveStackVolumes, so the run does not say that generated secrets are kept."""
     @_builtins.property
     def options(self) -> Global___RunOptions: ...
     def __init__(
@@ -1737,10 +1776,11 @@ class RemoveStackRequest(_message.Message):
         *,
         name: _builtins.str = ...,
         options: Global___RunOptions | None = ...,
+        with_volumes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "options", b"options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "options", b"options", "with_volumes", b"with_volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

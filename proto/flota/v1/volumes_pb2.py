@@ -27,7 +27,7 @@ from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
 from flota.v1 import volume_data_pb2 as flota_dot_v1_dot_volume__data__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16\x66lota/v1/volumes.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/local.proto\x1a\x1a\x66lota/v1/volume_data.proto\"Z\n\x17\x43reateNodeVolumeRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12.\n\x07request\x18\x02 \x01(\x0b\x32\x1d.flota.v1.CreateVolumeRequest\"X\n\x16ListNodeVolumesRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12-\n\x07request\x18\x02 \x01(\x0b\x32\x1c.flota.v1.ListVolumesRequest\"Z\n\x17RemoveNodeVolumeRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12.\n\x07request\x18\x02 \x01(\x0b\x32\x1d.flota.v1.RemoveVolumeRequest\"Z\n\x17PruneNodeVolumesRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12.\n\x07request\x18\x02 \x01(\x0b\x32\x1d.flota.v1.PruneVolumesRequest2\x80\x05\n\x0bNodeVolumes\x12]\n\x0c\x43reateVolume\x12!.flota.v1.CreateNodeVolumeRequest\x1a\x1e.flota.v1.CreateVolumeResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12Z\n\x0bListVolumes\x12 .flota.v1.ListNodeVolumesRequest\x1a\x1d.flota.v1.ListVolumesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12]\n\x0cRemoveVolume\x12!.flota.v1.RemoveNodeVolumeRequest\x1a\x1e.flota.v1.RemoveVolumeResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12]\n\x0cPruneVolumes\x12!.flota.v1.PruneNodeVolumesRequest\x1a\x1e.flota.v1.PruneVolumesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12Q\n\x0cImportVolume\x12\x17.flota.v1.ImportRequest\x1a\x18.flota.v1.ImportResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01(\x01\x30\x01\x12T\n\x0eGetImportState\x12\x1f.flota.v1.GetImportStateRequest\x1a\x15.flota.v1.ImportState\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12O\n\x0c\x45xportVolume\x12\x17.flota.v1.ExportRequest\x1a\x18.flota.v1.ExportResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16\x66lota/v1/volumes.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x14\x66lota/v1/local.proto\x1a\x1a\x66lota/v1/volume_data.proto\"Z\n\x17\x43reateNodeVolumeRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12.\n\x07request\x18\x02 \x01(\x0b\x32\x1d.flota.v1.CreateVolumeRequest\"X\n\x16ListNodeVolumesRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12-\n\x07request\x18\x02 \x01(\x0b\x32\x1c.flota.v1.ListVolumesRequest\"Z\n\x17RemoveNodeVolumeRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12.\n\x07request\x18\x02 \x01(\x0b\x32\x1d.flota.v1.RemoveVolumeRequest\"Z\n\x17PruneNodeVolumesRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12.\n\x07request\x18\x02 \x01(\x0b\x32\x1d.flota.v1.PruneVolumesRequest\":\n\x19RemoveStackVolumesRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\"\xff\x01\n\x1aRemoveStackVolumesResponse\x12<\n\x07volumes\x18\x01 \x03(\x0b\x32+.flota.v1.RemoveStackVolumesResponse.Volume\x12<\n\x07secrets\x18\x02 \x03(\x0b\x32+.flota.v1.RemoveStackVolumesResponse.Secret\x12\x0c\n\x04kept\x18\x03 \x03(\t\x1a\x33\n\x06Volume\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x1a\"\n\x06Secret\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t2\xed\x05\n\x0bNodeVolumes\x12]\n\x0c\x43reateVolume\x12!.flota.v1.CreateNodeVolumeRequest\x1a\x1e.flota.v1.CreateVolumeResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12Z\n\x0bListVolumes\x12 .flota.v1.ListNodeVolumesRequest\x1a\x1d.flota.v1.ListVolumesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12]\n\x0cRemoveVolume\x12!.flota.v1.RemoveNodeVolumeRequest\x1a\x1e.flota.v1.RemoveVolumeResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12]\n\x0cPruneVolumes\x12!.flota.v1.PruneNodeVolumesRequest\x1a\x1e.flota.v1.PruneVolumesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12k\n\x12RemoveStackVolumes\x12#.flota.v1.RemoveStackVolumesRequest\x1a$.flota.v1.RemoveStackVolumesResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12Q\n\x0cImportVolume\x12\x17.flota.v1.ImportRequest\x1a\x18.flota.v1.ImportResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01(\x01\x30\x01\x12T\n\x0eGetImportState\x12\x1f.flota.v1.GetImportStateRequest\x1a\x15.flota.v1.ImportState\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12O\n\x0c\x45xportVolume\x12\x17.flota.v1.ExportRequest\x1a\x18.flota.v1.ExportResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,6 +42,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_NODEVOLUMES'].methods_by_name['RemoveVolume']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_NODEVOLUMES'].methods_by_name['PruneVolumes']._loaded_options = None
   _globals['_NODEVOLUMES'].methods_by_name['PruneVolumes']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
+  _globals['_NODEVOLUMES'].methods_by_name['RemoveStackVolumes']._loaded_options = None
+  _globals['_NODEVOLUMES'].methods_by_name['RemoveStackVolumes']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_NODEVOLUMES'].methods_by_name['ImportVolume']._loaded_options = None
   _globals['_NODEVOLUMES'].methods_by_name['ImportVolume']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_NODEVOLUMES'].methods_by_name['GetImportState']._loaded_options = None
@@ -56,6 +58,14 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REMOVENODEVOLUMEREQUEST']._serialized_end=379
   _globals['_PRUNENODEVOLUMESREQUEST']._serialized_start=381
   _globals['_PRUNENODEVOLUMESREQUEST']._serialized_end=471
-  _globals['_NODEVOLUMES']._serialized_start=474
-  _globals['_NODEVOLUMES']._serialized_end=1114
+  _globals['_REMOVESTACKVOLUMESREQUEST']._serialized_start=473
+  _globals['_REMOVESTACKVOLUMESREQUEST']._serialized_end=531
+  _globals['_REMOVESTACKVOLUMESRESPONSE']._serialized_start=534
+  _globals['_REMOVESTACKVOLUMESRESPONSE']._serialized_end=789
+  _globals['_REMOVESTACKVOLUMESRESPONSE_VOLUME']._serialized_start=702
+  _globals['_REMOVESTACKVOLUMESRESPONSE_VOLUME']._serialized_end=753
+  _globals['_REMOVESTACKVOLUMESRESPONSE_SECRET']._serialized_start=755
+  _globals['_REMOVESTACKVOLUMESRESPONSE_SECRET']._serialized_end=789
+  _globals['_NODEVOLUMES']._serialized_start=792
+  _globals['_NODEVOLUMES']._serialized_end=1541
 # @@protoc_insertion_point(module_scope)

@@ -56,6 +56,11 @@ class NodeVolumesStub:
                 request_serializer=flota_dot_v1_dot_volumes__pb2.PruneNodeVolumesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.PruneVolumesResponse.FromString,
                 _registered_method=True)
+        self.RemoveStackVolumes = channel.unary_unary(
+                '/flota.v1.NodeVolumes/RemoveStackVolumes',
+                request_serializer=flota_dot_v1_dot_volumes__pb2.RemoveStackVolumesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volumes__pb2.RemoveStackVolumesResponse.FromString,
+                _registered_method=True)
         self.ImportVolume = channel.stream_stream(
                 '/flota.v1.NodeVolumes/ImportVolume',
                 request_serializer=flota_dot_v1_dot_volume__data__pb2.ImportRequest.SerializeToString,
@@ -96,6 +101,13 @@ class NodeVolumesServicer:
 
     def PruneVolumes(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveStackVolumes(self, request, context):
+        """Removes the volumes that only a stack without services has mounted, with their copies, on all nodes.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -141,6 +153,11 @@ def add_NodeVolumesServicer_to_server(servicer, server):
                     servicer.PruneVolumes,
                     request_deserializer=flota_dot_v1_dot_volumes__pb2.PruneNodeVolumesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.PruneVolumesResponse.SerializeToString,
+            ),
+            'RemoveStackVolumes': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveStackVolumes,
+                    request_deserializer=flota_dot_v1_dot_volumes__pb2.RemoveStackVolumesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volumes__pb2.RemoveStackVolumesResponse.SerializeToString,
             ),
             'ImportVolume': grpc.stream_stream_rpc_method_handler(
                     servicer.ImportVolume,
@@ -266,6 +283,33 @@ class NodeVolumes:
             '/flota.v1.NodeVolumes/PruneVolumes',
             flota_dot_v1_dot_volumes__pb2.PruneNodeVolumesRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.PruneVolumesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveStackVolumes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NodeVolumes/RemoveStackVolumes',
+            flota_dot_v1_dot_volumes__pb2.RemoveStackVolumesRequest.SerializeToString,
+            flota_dot_v1_dot_volumes__pb2.RemoveStackVolumesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,8 @@ class NodeVolumesStub:
     ListVolumes: _grpc.UnaryUnaryMultiCallable[_volumes_pb2.ListNodeVolumesRequest, _local_pb2.ListVolumesResponse]
     RemoveVolume: _grpc.UnaryUnaryMultiCallable[_volumes_pb2.RemoveNodeVolumeRequest, _local_pb2.RemoveVolumeResponse]
     PruneVolumes: _grpc.UnaryUnaryMultiCallable[_volumes_pb2.PruneNodeVolumesRequest, _local_pb2.PruneVolumesResponse]
+    RemoveStackVolumes: _grpc.UnaryUnaryMultiCallable[_volumes_pb2.RemoveStackVolumesRequest, _volumes_pb2.RemoveStackVolumesResponse]
+    """Removes the volumes that only a stack without services has mounted, with their copies, on all nodes."""
     ImportVolume: _grpc.StreamStreamMultiCallable[_volume_data_pb2.ImportRequest, _volume_data_pb2.ImportResponse]
     """These run the methods of VolumeData (volume_data.proto). An import returns once the node has reported the volume."""
     GetImportState: _grpc.UnaryUnaryMultiCallable[_volume_data_pb2.GetImportStateRequest, _volume_data_pb2.ImportState]
@@ -51,6 +53,8 @@ class NodeVolumesAsyncStub(NodeVolumesStub):
     ListVolumes: _aio.UnaryUnaryMultiCallable[_volumes_pb2.ListNodeVolumesRequest, _local_pb2.ListVolumesResponse]  # type: ignore[assignment]
     RemoveVolume: _aio.UnaryUnaryMultiCallable[_volumes_pb2.RemoveNodeVolumeRequest, _local_pb2.RemoveVolumeResponse]  # type: ignore[assignment]
     PruneVolumes: _aio.UnaryUnaryMultiCallable[_volumes_pb2.PruneNodeVolumesRequest, _local_pb2.PruneVolumesResponse]  # type: ignore[assignment]
+    RemoveStackVolumes: _aio.UnaryUnaryMultiCallable[_volumes_pb2.RemoveStackVolumesRequest, _volumes_pb2.RemoveStackVolumesResponse]  # type: ignore[assignment]
+    """Removes the volumes that only a stack without services has mounted, with their copies, on all nodes."""
     ImportVolume: _aio.StreamStreamMultiCallable[_volume_data_pb2.ImportRequest, _volume_data_pb2.ImportResponse]  # type: ignore[assignment]
     """These run the methods of VolumeData (volume_data.proto). An import returns once the node has reported the volume."""
     GetImportState: _aio.UnaryUnaryMultiCallable[_volume_data_pb2.GetImportStateRequest, _volume_data_pb2.ImportState]  # type: ignore[assignment]
@@ -84,6 +88,14 @@ class NodeVolumesServicer(metaclass=_abc_1.ABCMeta):
         request: _volumes_pb2.PruneNodeVolumesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.PruneVolumesResponse, _abc.Awaitable[_local_pb2.PruneVolumesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveStackVolumes(
+        self,
+        request: _volumes_pb2.RemoveStackVolumesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volumes_pb2.RemoveStackVolumesResponse, _abc.Awaitable[_volumes_pb2.RemoveStackVolumesResponse]]:
+        """Removes the volumes that only a stack without services has mounted, with their copies, on all nodes."""
 
     @_abc_1.abstractmethod
     def ImportVolume(
