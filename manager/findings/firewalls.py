@@ -6,11 +6,11 @@ from collections.abc import Iterator, Sequence
 from flota.manager.allocator.ports import DYNAMIC_PORTS
 from flota.manager.store import Transaction
 from flota.model.networks.network_options import HOST
-from flota.model.networks.port_ranges import PortRange, port_ranges
+from flota.model.networks.port_ranges import PortRange
 from flota.model.routes.reverse_proxy import PORTS
 from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.findings import PORT_CLOSED, Finding
-from flota.specs.networks.firewalls import bypassing, closed, has_firewall, tcp_port
+from flota.specs.networks.firewalls import bypassing, closed, has_firewall, tcp_port, whole_ranges
 from flota.specs.networks.port_conflicts import ingress_ports
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -34,7 +34,7 @@ def _of_ports(service: Service, nodes: Sequence[Node]) -> Iterator[Finding]:
         return
     # The allocated ports also have the numbers that the spec leaves open.
     is_allocated = service.endpoint.spec.ports == spec.endpoint.ports
-    for ports in port_ranges(service.endpoint if is_allocated else spec.endpoint):
+    for ports in whole_ranges(service.endpoint if is_allocated else spec.endpoint):
         is_ingress = ingress_ports([ports.first])
         publishing = nodes if is_ingress else [one for one in nodes if placement_selects(spec, one)]
         for denied in closed(ports, publishing):

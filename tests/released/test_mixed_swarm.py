@@ -45,8 +45,8 @@ services:
     ports: ["{port}:80"]
     deploy: {{replicas: 2}}
 """
-# It denies the port of `steady`, whose visitors must not notice the upgrade, and a port that is published later.
-FIREWALL = "table inet own { chain input { type filter hook input priority 0; tcp dport { 8080, 8090 } drop; }; }"
+# It denies the port of `steady`, whose visitors must not notice the upgrade, and ports of the firewall's test.
+FIREWALL = "table inet own { chain input { type filter hook input priority 0; tcp dport { 8080, 8090-8092 } drop; }; }"
 _versions = (f"v{number}" for number in itertools.count(1))
 
 
@@ -57,6 +57,10 @@ class Mixed:
         self.swarm, self.lab, self.folder, self.previous = swarm, swarm.lab, folder, previous
         self.m1, self.w1 = self.lab.nodes.values()
         self.first_tasks = None
+
+    def run_container(self, port):
+        options = ("--detach", "--init", f"--publish={port}:80", "--env=V=alone")
+        self.w1.exec([*DOCKER, "run", *options, "busybox", "sh", "-c", SERVER])
 
     def run(self, client, *arguments, check=True):
         return self.m1.exec([str(client / "bin/flota"), *arguments], check=check)
@@ -126,6 +130,7 @@ def mixed(tmp_path_factory):
                     threads.submit(one.create, previous, "web", "v0", "--replicas=2", "--publish=8081:80"),
                     threads.submit(one.deploy, previous, "shop", 8082, "v0"),
                 ]
+            one.run_container(8091)
             for command in started:
                 command.result()
             (folder / "root.pem").write_text(one.run(previous, "swarm", "ca", "--internal").stdout)
@@ -235,13 +240,14 @@ def test_only_a_port_from_before_the_upgrade_bypasses_the_firewall_until_its_exc
             return client.connect_ex((mixed.w1.address, number)) == 0
 
     mixed.run(CURRENT, "service", "update", "--quiet", "--publish-add=8090:80", "everywhere")
+    mixed.run_container(8092)
     wait_until(lambda: "port 8090/tcp is closed" in mixed.run(CURRENT, "status").stdout, "8090 is closed", step=1)
-    assert (answers(8080), answers(8090)) == (True, False)
+    assert [number for number in (8080, 8090, 8091, 8092) if answers(number)] == [8080, 8091]
     assert "--enforce-firewall 8080/tcp" in mixed.run(CURRENT, "status").stdout
     mixed.run(CURRENT, "swarm", "update", "--enforce-firewall", "8080/tcp")
     wait_until(lambda: not answers(8080), "8080 is closed")
-    mixed.w1.exec(["nft", "insert rule inet own input tcp dport 8090 accept"])
-    assert answers(8090)
+    mixed.w1.exec(["nft", "insert rule inet own input tcp dport { 8090, 8092 } accept"])
+    wait_until(lambda: answers(8090) and answers(8092), "the admitted ports answer")
 
 
 def test_the_previous_client_updates_at_the_current_feature_level(mixed):

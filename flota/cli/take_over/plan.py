@@ -18,9 +18,8 @@ from flota.cli.take_over.placement import has_moved, pin_to, services_to_pin
 from flota.cli.take_over.report import hand_back_command
 from flota.model.command_lines import shell_words
 from flota.model.networks.network_options import HOST
-from flota.model.networks.port_ranges import port_ranges
 from flota.specs.enum_names import word
-from flota.specs.networks.firewalls import closed
+from flota.specs.networks.firewalls import closed, whole_ranges
 from flota.specs.ownership import TAKEN_OVER
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import has_job_mode
@@ -235,7 +234,7 @@ def _of_firewall(facts: Facts) -> Iterator[str]:
     """Docker's ports bypass this node's firewall, and flota's do not."""
     for spec in facts.stack.services:
         is_on_host = any(network.target == HOST for network in spec.task.networks)
-        for ports in () if is_on_host else port_ranges(spec.endpoint):
+        for ports in () if is_on_host else whole_ranges(spec.endpoint):
             for denied in closed(ports, [facts.node]):
                 yield (
                     f"service {spec.annotations.name}: with flota, published {denied.closed_text}; {denied.remedy}; "

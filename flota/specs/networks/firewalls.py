@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from flota.model.command_lines import shell_words
 from flota.model.networks.node_ports import TCP
-from flota.model.networks.port_ranges import PortRange
+from flota.model.networks.port_ranges import PortList, PortRange, port_ranges
 from flota.specs.enum_names import word
 from flota.specs.networks.port_conflicts import short_list
 from flota.specs.node_names import node_name
@@ -86,6 +86,17 @@ def bypassing(ports: PortRange, nodes: Iterable[Node]) -> Iterator[DeniedPorts]:
     """Like `closed`, for the ports that answer although firewalls deny them."""
     reports = ((node, one) for node in filter(has_firewall, nodes) for one in node.description.bypassed_ports)
     return _denied(ports, ((node, one) for node, one in reports if not one.container))
+
+
+def whole_ranges(message: PortList) -> list[PortRange]:
+    """Like `port_ranges`, but a short range is also one item, so that it gets one message and one command."""
+    joined: list[PortRange] = []
+    for ports in port_ranges(message):
+        if joined and joined[-1].published and joined[-1].port(joined[-1].length) == ports.first:
+            joined[-1] = PortRange(joined[-1].first, joined[-1].length + ports.length)
+        else:
+            joined.append(ports)
+    return joined
 
 
 def tcp_port(number: int) -> PortRange:

@@ -7,10 +7,10 @@ from flota.manager.problems.model import ADVICE, AsyncFindings, Code, View, each
 from flota.manager.problems.rules.host_conflicts import port_conflicts_of, with_host_ports
 from flota.manager.store import Store
 from flota.model.command_lines import shell_words
-from flota.model.networks.port_ranges import PortRange, port_ranges
+from flota.model.networks.port_ranges import PortRange
 from flota.model.routes.reverse_proxy import PORTS
 from flota.specs.networks.firewall_exemptions import is_exempt
-from flota.specs.networks.firewalls import DeniedPorts, bypassing, closed, has_firewall, tcp_port
+from flota.specs.networks.firewalls import DeniedPorts, bypassing, closed, has_firewall, tcp_port, whole_ranges
 from flota.specs.networks.port_conflicts import ingress_ports
 from flota.specs.problems import FIREWALL_BYPASSED_CODE, FIREWALL_CLOSED_CODE
 from flota.v1.objects_pb2 import Cluster, Node, Service
@@ -52,7 +52,7 @@ async def _firewall_problems(store: Store, nodes: Iterable[Node]) -> AsyncIterat
     cluster = store.cluster or Cluster()
     async for service in each(list(store.services) if protected else []):
         whose = f"service {service.spec.annotations.name}: published"
-        for ports in port_ranges(service.endpoint):
+        for ports in whole_ranges(service.endpoint):
             is_ingress = ingress_ports([ports.first])
             publishing = list(protected.values()) if is_ingress else with_host_ports(store, service, protected)
             for problem in _of_ports(cluster, service, whose, ports, publishing):

@@ -9,6 +9,7 @@ from tests.unit.manager.control.specs import service_spec
 
 UFW = 'firewall: "ufw" first: 23 last: 65535'
 PORT = "endpoint { ports { published_port: 8080 target_port: 80 } }"
+RANGE = "endpoint { ports { published_port: 8080 target_port: 80 } ports { published_port: 8081 target_port: 81 } }"
 
 
 async def warnings(cluster, description, spec):
@@ -44,6 +45,8 @@ async def test_a_closed_port_comes_with_the_command_that_opens_it(cluster, repor
         ('closed_ports { firewall: "ufw" first: 1 last: 8079 }', PORT, ""),
         (f"bypassed_ports {{ {UFW} }}", PORT, "8080/tcp bypasses the firewall (ufw on edge)"),
         (f"closed_ports {{ {UFW} admits_some: true }}", PORT, "answers only the clients that the firewall names"),
+        # A range gets one command.
+        (f"closed_ports {{ {UFW} }}", RANGE, "8080-8081/tcp is closed by the firewall (ufw on edge); to admit all"),
         # A port without a number, and the reverse proxy's ports, are closed too.
         (f"closed_ports {{ {UFW} }}", "endpoint { ports { target_port: 80 } }", "30000-32767/tcp is closed"),
         (f"closed_ports {{ {UFW} }}", 'routes { host: "a.test" port: 80 }', "on edge: ufw allow 443/tcp"),
