@@ -148,6 +148,7 @@ def contents(url: str, form: str | None, filters: Filters, quiet: bool, **files:
 
     from flota.cli.recovery.target_contents import read_contents
     from flota.integrations.restic.access import ResticError
+    from flota.integrations.restic.repository import unreadable_text
 
     try:
         found = asyncio.run(read_contents(access_of(url, **files)))
@@ -158,5 +159,8 @@ def contents(url: str, form: str | None, filters: Filters, quiet: bool, **files:
     )
     if found.unlisted:
         raise CommandFailed(f"the volumes are missing from this list: {found.unlisted}")
-    if found.errors:
-        raise CommandFailed(multiline(f"cannot read volume {name}: {why}" for name, why in found.errors.items()))
+    errors = [f"cannot read volume {name}: {why}" for name, why in found.errors.items()]
+    if found.unreadable:
+        errors.append(f"the swarm's {unreadable_text(found.unreadable)}")
+    if errors:
+        raise CommandFailed(multiline(errors))

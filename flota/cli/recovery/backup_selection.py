@@ -122,6 +122,8 @@ def _choose(volume: LostVolume, found: list[Found], recovery: Recovery, catalog:
         _refuse(volume, name, volume.conflict, *options)
     elif newer and (doubt := _doubt(newer[-1], volume, backup)):
         _refuse(volume, name, doubt, *options)
+    elif newer and newer[-1].volume.is_copy and (error := catalog.errors.get(volume.volume.name)):
+        _refuse(volume, name, f"it may have a backup that is newer than its copy ({error})", *options)
     elif newer:
         _set_source(volume, _SOURCES[options[0]])
         volume.holder_id = newer[-1].node.id
@@ -264,7 +266,8 @@ def _refuse(volume: LostVolume, name: str, why: str, *choices: str) -> None:
 
 def _choose_newest(volume: LostVolume, name: str, found: list[Found], catalog: Catalog) -> None:
     if error := catalog.errors.get(volume.volume.name):
-        return _refuse(volume, name, f"its backups cannot be read ({error})", "ID" if found else "empty")
+        which = "some of its backups" if found else "its backups"
+        return _refuse(volume, name, f"{which} cannot be read ({error})", _newest_id(found))
     if not found and (lost := next((one for one in volume.targets if one in catalog.lost_targets), "")):
         return _refuse(
             volume, name, f"its backups cannot be read (target {lost}: {catalog.lost_targets[lost]})", "empty"

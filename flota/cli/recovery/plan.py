@@ -29,7 +29,7 @@ from flota.cli.recovery.target_contents import (
 from flota.cli.volumes.backups import described
 from flota.client.formatting import seconds_of, since
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import choose, in_order
+from flota.integrations.restic.repository import choose, in_order, unreadable_text
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import Backup, read_backup
 from flota.rpc.errors import FlotaError, NotFound
@@ -79,17 +79,21 @@ async def make_plan(
 ) -> RecoveryPlan:
     """Fetch the swarm's backup and plan its recovery. Raises ResticError, FlotaError (invalid file), CommandFailed."""
     contents = await read_contents(access)
-    if not contents.swarm:
+    if not (contents.swarm or contents.unreadable):
         raise CommandFailed(f"{access.url} has no backup of a swarm: `flota backup contents` lists what it holds")
     if not backup_id and len(swarms := {one.cluster_id: one for one in contents.swarm}) > 1:
         newest = "; ".join(f"{described(one)} of swarm {id}" for id, one in swarms.items())
         raise CommandFailed(f"{access.url} has backups of several swarms: choose one with --backup ID: {newest}")
-    backup = choose(contents.swarm if backup_id else without_former(contents.swarm), backup_id)
+    backup = choose(contents.swarm if backup_id else without_former(contents.swarm), backup_id, contents.unreadable)
     file, read = await _fetch(access, backup)
     key = read_unlock_key(unlock_key_file) if read.encrypted else ""
     state = _parse(read, key)
     target, state_target = state.target_name(access, target), ""
     targets = await _read_targets(state, access, target, {target: contents})
+    for name, found in () if backup_id else sorted(targets.items()):
+        if found.unreadable:
+            why = f"at target {name}, the swarm's {unreadable_text(found.unreadable)}, and may be newer"
+            raise CommandFailed(f"{why}: decide with --backup {backup.id[:8]}")
     places = {one.id: name for name, found in targets.items() for one in found.swarm}
     known = in_order(one for found in targets.values() for one in found.swarm if one.cluster_id == backup.cluster_id)
     if not backup_id and places[(latest := without_former(known)[-1]).id] != target:

@@ -3,7 +3,7 @@
 import asyncio
 import copy
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -11,9 +11,9 @@ from flota.cli.output.sizes import listed_size
 from flota.cli.recovery.catalog import Catalog
 from flota.integrations.restic.access import ResticError, parse_url
 from flota.integrations.restic.listing import volume_names
-from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.repository import Repository, unreadable_text
 from flota.model.image_references import ImageReference
-from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot, UnreadableBackup
 
 _MAX_CONCURRENT = 4
 
@@ -24,12 +24,14 @@ class Contents:
 
     swarm: list[BackupSnapshot]
     volumes: dict[str, list[BackupSnapshot]] = field(default_factory=dict)
-    # Repository read errors by volume name.
+    # Repository read errors by volume name. `volumes` has the snapshots that could be read nonetheless.
     errors: dict[str, str] = field(default_factory=dict)
     # Why nothing can be read from the target.
     failure: str = ""
     # Why the bucket cannot be listed. `volumes` then has only the repositories that `read_volumes` was asked for.
     unlisted: str = ""
+    # The snapshots that `swarm` lacks.
+    unreadable: Sequence[UnreadableBackup] = ()
 
     def snapshots(self) -> Iterator[BackupSnapshot]:
         """Yield all swarm and volume snapshots."""
@@ -87,9 +89,10 @@ async def read_contents(access: BackupRepository, expected: Collection[str] = ()
             raise
         found.unlisted = str(error)
     try:
-        found.swarm = await repository(access).snapshots()
+        listing = await repository(access).listing()
     except ResticError as error:
         raise ResticError(f"{found.unlisted}; restic: {error}") if found.unlisted else error from None
+    found.swarm, found.unreadable = list(listing.snapshots), listing.unreadable
     await read_volumes(access, found, expected)
     return found
 
@@ -101,7 +104,10 @@ async def read_volumes(access: BackupRepository, found: Contents, names: Collect
     async def read(name: str) -> None:
         async with slots:
             try:
-                found.volumes[name] = await repository(access, name).snapshots()
+                listing = await repository(access, name).listing()
+                found.volumes[name] = list(listing.snapshots)
+                if listing.unreadable:
+                    found.errors[name] = unreadable_text(listing.unreadable)
             except ResticError as error:
                 found.errors[name] = str(error)
 
@@ -119,9 +125,9 @@ async def read_targets(
         except ResticError as error:
             return Contents([], failure=str(error))
         # An empty target counts as unreadable, because an unmounted share looks like an empty directory.
-        return (
-            found if any(found.snapshots()) else Contents([], failure=min(found.errors.values(), default="it is empty"))
-        )
+        if any(found.snapshots()) or found.unreadable:
+            return found
+        return Contents([], failure=min(found.errors.values(), default="it is empty"))
 
     names = sorted(targets.keys() - known.keys())
     return {**dict(zip(names, await asyncio.gather(*(read(targets[name]) for name in names)), strict=True)), **known}

@@ -9,7 +9,7 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 
 from flota.integrations.restic.target_files import TargetFiles
 
@@ -32,13 +32,13 @@ async def turn_to_create(
         return {id: int(ticket) if ticket.isdecimal() else 0 for id, _, ticket in markers if id != own}
 
     async def wait_for(other: str, ticket: int) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(patience):
-                while ((await tickets()).get(other, ticket + 1), other) < (ticket, own) and not await exists():  # noqa: ASYNC110
-                    await asyncio.sleep(_POLL_INTERVAL)
+        deadline = asyncio.get_running_loop().time() + patience
+        while ((await tickets()).get(other, ticket + 1), other) < (ticket, own) and not await exists():
+            if asyncio.get_running_loop().time() >= deadline:
+                for name in await files.names(prefix + other):
+                    await files.unmark(name)
                 return
-        for name in await files.names(prefix + other):
-            await files.unmark(name)
+            await asyncio.sleep(_POLL_INTERVAL)
 
     async with AsyncExitStack() as stack:
         await files.mark(prefix + own)

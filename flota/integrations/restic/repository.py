@@ -8,7 +8,7 @@ import re
 import time
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -106,21 +106,27 @@ class Repository:
     async def _create(self, limit: float) -> str:
         from flota.integrations.restic.creation import turn_to_create
 
-        target = self._target
-        async with turn_to_create(target, self._path, self.id, limit):
-            if found := await self.id():
-                return found
-            if await target.names(f"{self._path}/snapshots/"):
-                raise ResticError(
-                    f"{self._access.url}/{self._path} has backups, but has lost its file `config`: "
-                    "put that back, or move the repository away",
-                    Outcome.DAMAGED,
-                )
-            # An interrupted `init` leaves a key, which would not fit the new repository.
-            for key in await self._keys():
-                await target.remove(f"{self._path}/keys/{key}")
+        async with AsyncExitStack() as stack:
+            try:
+                await stack.enter_async_context(turn_to_create(self._target, self._path, self.id, limit))
+            except ResticError:
+                # restic may reach a bucket that flota's own client does not, or the key may be limited to repositories.
+                if parse_url(self._access.url).kind != "s3":
+                    raise
+            else:
+                if found := await self.id():
+                    return found
+                await self._remove_leftovers()
             await self._run(["init"], limit)
         return await self.id()
+
+    async def _remove_leftovers(self) -> None:
+        """Remove the key of an interrupted `init`, which would not fit the new repository."""
+        if await self._target.names(f"{self._path}/snapshots/"):
+            why = f"{self._access.url}/{self._path} has backups, but no file `config`: put it back, or move them away"
+            raise ResticError(why, Outcome.DAMAGED)
+        for key in await self._keys():
+            await self._target.remove(f"{self._path}/keys/{key}")
 
     async def _keys(self) -> list[str]:
         return list(filter(_ID.fullmatch, await self._target.names(f"{self._path}/keys/")))

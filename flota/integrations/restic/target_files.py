@@ -31,7 +31,8 @@ class TargetFiles:
         found: list[str] = []
         with self._explained("list"):
             if self._address.kind == "directory":
-                found = await asyncio.wait_for(asyncio.to_thread(os.listdir, directory or "/"), _TIMEOUT)
+                async with asyncio.timeout(_TIMEOUT):
+                    found = await asyncio.to_thread(os.listdir, directory or "/")
             elif self._address.kind == "sftp":
                 found = await sftp(self._access, sftp_cd(directory or "/"), "ls -1a")
             else:
@@ -77,9 +78,10 @@ class TargetFiles:
             if self._address.kind == "s3":
                 await self.remove(f"{directory}/{'0' * 64}")
         except ResticError as error:
-            if error.outcome is not Outcome.REFUSED:
+            if "HTTP Error 5" in str(error):
                 raise
-            return True
+            # After any other error, restic finds out: it may reach a server that this client does not.
+            return "AccessDenied" in str(error) or "HTTP Error 405" in str(error)
         return False
 
     async def _s3(self, method: str, path: str, query: Mapping[str, str]) -> bytes:

@@ -48,9 +48,11 @@ def sshd(node: LabNode, scratch: Path) -> Iterator[str]:
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", scratch / name], check=True)
     (scratch / "accounts").write_text("root:x:0:0:root:/root:/bin/sh\nsshd:x:100:65534::/run/sshd:/usr/sbin/nologin\n")
     (scratch / "shadow").write_text("root:*:19000:0:99999:7:::\n")
+    (scratch / "banner").write_text("Authorized users only. Permission denied to all others.\n")
     (scratch / "sshd_config").write_text(
         f"ListenAddress {node.address}:2222\nHostKey {scratch}/host\nAuthorizedKeysFile {scratch}/user.pub\n"
         "StrictModes no\nPidFile none\nLogLevel ERROR\nSubsystem sftp internal-sftp\n"
+        f"Banner {scratch}/banner\n"
         # The default key exchange takes a tenth of a second of CPU time.
         "KexAlgorithms curve25519-sha256\n"
     )

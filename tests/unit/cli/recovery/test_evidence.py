@@ -245,3 +245,10 @@ def test_a_backup_of_the_former_swarm_is_not_taken_for_the_newest(state_knows, m
     [volume] = loss.plan().volumes
     assert (volume.snapshot_id or volume.problem).endswith(expected)
     assert volume.taken_at.seconds == (160 if volume.snapshot_id else 0)
+
+
+def test_a_copy_is_not_chosen_while_a_backup_that_may_be_newer_is_unreadable(loss):
+    loss.survive("w1", "data.copy", 20)
+    assert loss.sources() == ["w1"]
+    loss.catalog.errors["data"] = "backup b cannot be read"
+    assert loss.sources()[0].endswith("(backup b cannot be read): decide with --volume data=copy or --volume data=a")

@@ -133,11 +133,12 @@ class Restores:
         self.swarm, swarm.jobs.nodes = swarm, self
         self.tests, self.swaps, self.full = [], 0, set()
         self.snapshots = [{"id": id, "labels": {STACK: "shop"}} for id in ("older", "newest")]
+        self.unreadable = []
         self.last, self.swap_error = RunTestMessage(outcome={"duration": {"seconds": 7}}), None
 
     async def ask(self, node_id, method, request, kind):
         if method.endswith("ListSnapshots"):
-            return ListBackupsResponse(snapshots=self.snapshots)
+            return ListBackupsResponse(snapshots=self.snapshots, unreadable=self.unreadable)
         if method.endswith("SwapVolumes"):
             self.swaps += 1
             if self.swap_error is not None:

@@ -10,7 +10,15 @@ from flota.cli.recovery.inventory import State
 from flota.manager.volumes.backups import verification
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import STACK
-from flota.v1.backups_pb2 import BackupLocation, BackUpResponse, BackupSnapshot, BackupStatus, VerifyRequest
+from flota.v1.backups_pb2 import (
+    BackupLocation,
+    BackUpResponse,
+    BackupSnapshot,
+    BackupStatus,
+    RemoveBackupsRequest,
+    RestoreVolumeRequest,
+    VerifyRequest,
+)
 from flota.v1.objects_pb2 import RestoreTest
 from flota.v1.recovery_pb2 import Recovery
 from tests.unit.manager.control.cluster import as_served
@@ -117,3 +125,18 @@ async def test_only_an_admin_reads_the_password_in_a_backups_volume_options(swar
         assert [snapshot.options["o"] for snapshot in snapshots] == [f"secret={shown}"] * 4
         assert swarm.status.last.options == options
         await swarm.become_operator("shop")
+
+
+@in_virtual_time
+async def test_an_unreadable_backup_stops_a_restore_and_is_a_problem_until_it_is_removed(swarm):
+    nodes, location = Restores(swarm), {"volume": "data"}
+    await swarm.holder("w1", "data")
+    await swarm.create()
+    await swarm.back_up()
+    nodes.unreadable = [{"id": "torn", "cause": "invalid data"}]
+    with pytest.raises(FailedPrecondition, match=r"backup torn cannot be read .* --backup newest"):
+        await swarm.calls.RestoreVolume(RestoreVolumeRequest(location=location, name="copy"), None)
+    assert await swarm.problems() == ["backup-unreadable"]
+    assert (await swarm.calls.restore_on_node(BackupLocation(**location), "older", "copy")).id == "older"
+    await swarm.calls.RemoveBackups(RemoveBackupsRequest(location=location, ids=["torn"]), None)
+    assert await swarm.problems() == []
