@@ -72,7 +72,7 @@ def _check_references(tx: Transaction, caller: Caller, spec: ServiceSpec, before
         if obj.id in kept:
             continue
         if (word, annotations.name) == ("network", DEFAULT_NETWORK):
-            advice = " (name no network to get the stack's own, or ask an admin to attach the service)"
+            advice = " (a service that names no network joins one of its stack)"
             raise not_own(caller, f"the network {DEFAULT_NETWORK}", "", advice)
         # An admin has created any other network of no stack, for all to use.
         common = word == "network" and not stack_of(annotations)

@@ -220,8 +220,8 @@ def test_each_roles_permissions_are_enforced_and_audited(
     wait_until(lambda: users.run("admin", "task top bank_web.1")[0] == 0, "bank_web runs", 60, 0.2)
     wait_until(lambda: "srv" in users.must("admin", "volume ls"), "the node reports its volumes", 20, 0.2)
 
-    check_table(users)
     check_values(users)
+    check_table(users)
     check_webhook(users)
 
     assert "user shop was removed" in users.run("shop", "service rm shop_app")[1]

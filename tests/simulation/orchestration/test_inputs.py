@@ -15,7 +15,7 @@ from flota.checkout.output import BuildOutput
 from flota.integrations.git import Remote
 from flota.manager.access.audit import Audit
 from flota.manager.access.owners import caller_of
-from flota.manager.control.git_sync import GitSync
+from flota.manager.access.redaction import shown
 from flota.manager.controllers.stacks import lock
 from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.operations import git_sync, networks, secrets_and_configs, services
@@ -242,7 +242,7 @@ async def test_she_removes_and_creates_a_secret_to_rotate_and_scale(team):
         assert (world.state[0], len(world.task_ids("web"))) == ("synced", 2), world.status.failure
         stored = world.store.followed_stacks.by_name("shop")
         assert b"one" in stored.replaced_variables.accepted
-        assert not GitSync._shown(GitSync, stored).HasField("replaced_variables")
+        assert not shown(stored).HasField("replaced_variables")
 
 
 @pytest.mark.parametrize("way_on", ["undo", "admin stores", "follow"])

@@ -6,6 +6,7 @@ import pytest
 
 from flota.rpc.auth.callers import Caller
 from flota.rpc.contract import methods
+from flota.rpc.forward import kind_of, rpc_handler
 from flota.rpc.open_streams import Calling, OpenStreams
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import NodeRole
@@ -58,7 +59,10 @@ async def test_a_stream_opened_during_a_brief_promotion_is_closed_after_the_demo
 
 
 @pytest.mark.parametrize(("role", "stacks"), [(UserRole.USER_ROLE_ADMIN, ()), (OPERATOR, ()), (OPERATOR, ("a", "b"))])
-async def test_a_shell_ends_when_its_user_loses_a_role_or_a_stack(role: Any, stacks: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("name", ["Tasks/Exec", "Logs/SubscribeLogs", "Control/Watch"])
+async def test_a_stream_ends_when_its_user_loses_a_role_or_a_stack(
+    role: Any, stacks: tuple[str, ...], name: str
+) -> None:
     now = Caller(Kind.CALLER_USER, user="ann", user_role=role, stacks=frozenset(stacks))
     streams = OpenStreams(lambda _: now, interval=0.001)
 
@@ -66,10 +70,10 @@ async def test_a_shell_ends_when_its_user_loses_a_role_or_a_stack(role: Any, sta
         await asyncio.Event().wait()
         yield request
 
-    made = grpc.stream_stream_rpc_method_handler(endless)
-    handler = streams.keep(methods()["/flota.v1.Tasks/Exec"], made, lambda _: Calling(now))
-    shell = asyncio.create_task(anext(handler.stream_stream(None, Context())))
+    method = methods()[f"/flota.v1.{name}"]
+    handler = streams.keep(method, rpc_handler(method, None, endless, None, None), lambda _: Calling(now))
+    stream = asyncio.create_task(anext(getattr(handler, kind_of(method))(None, Context())))
     await asyncio.sleep(0)
     now = Caller(Kind.CALLER_USER, user="ann", user_role=OPERATOR, stacks=frozenset("a"))
     with pytest.raises(PermissionError, match="were reduced"):
-        await asyncio.wait_for(shell, 60)
+        await asyncio.wait_for(stream, 60)

@@ -150,7 +150,7 @@ async def test_a_new_service_of_a_user_with_stacks_joins_the_network_of_its_stac
 
 
 async def test_a_service_that_an_admin_has_attached_stays_on_the_default_network(swarm):
-    with pytest.raises(PermissionDenied, match=r"the network flota is of no stack .*ask an admin"):
+    with pytest.raises(PermissionDenied, match=r"the network flota is of no stack .*names no network"):
         await swarm.create("ben", "web", ON_FLOTA)
     await swarm.create("", "web", ON_FLOTA, "shop")
     for text in (ON_FLOTA + VARIABLES, ""):
