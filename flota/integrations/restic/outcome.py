@@ -76,10 +76,10 @@ _PATTERNS = [
 _REQUEST = re.compile(r"(?P<request>[A-Z]\w+\([^()]*\)) (?P<end>returned error, retrying after \S+|failed): ")
 _SNAPSHOT = re.compile(r"(?:could not load|failed to load|Error loading) snapshot (\w{8})|^Ignoring \"(\w{8})")
 _SKIPPED = re.compile(r"could not load snapshot|Ignoring \"|unable to remove \S+ from the repo|LoadKey\(\) failed")
-# Go's stack frames, restic's advice and progress, and whatever the SFTP server prints.
+# Go's stack frames, JSON without a message, restic's advice and progress, and whatever the SFTP server prints.
 _NOISE = re.compile(
-    r"\t|[^\s.]+\.\S+$|goroutine \d|subprocess |the `unlock`|Is there a repository|also, the following|The repository "
-    r"|restic repair|Damaged pack files|error for tree"
+    r"\t|\{\"|[^\s.]+\.\S+$|goroutine \d|subprocess |the `unlock`|Is there a repository|also, the following"
+    r"|The repository |restic repair|Damaged pack files|error for tree"
     r"|.{0,200} operation successful after|.{0,9}signal \w+ received"
     r"|error while unlocking|error in cleanup handler"
 )
@@ -143,7 +143,7 @@ class Report:
         self.lacks_list |= text.startswith("could not load snapshots")
         self.failed_to_delete |= text.startswith("unable to remove")
         self.is_wrong_password |= text.startswith("wrong password")
-        if line.startswith("Fatal: "):
+        if line.startswith(("Fatal: ", "panic: ", "fatal error: ")):
             self._fatal = text
         elif line.startswith("ignoring error for "):
             self._file_error = self._file_error or text

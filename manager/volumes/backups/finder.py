@@ -63,7 +63,8 @@ class Finder:
         def write(tx: Transaction) -> None:
             for status in [one for one in tx.backup_statuses if (one.target, one.volume) == (target.name, volume)]:
                 # Each node may have its own directory.
-                if added and target.url.startswith("/") and status.node_id != node.id:
+                is_of_other = status.node_id != node.id and tx.nodes.get(status.node_id) is not None
+                if added and is_of_other and target.url.startswith("/"):
                     continue
                 known = {one.id: one for one in (*status.unreadable, *added) if one.id not in removed}
                 changed = copy.deepcopy(status)

@@ -45,6 +45,8 @@ CASES = {
     "a wrong password": (1, "Fatal: wrong password or no key found", Outcome.REFUSED, "wrong password"),
     "a stack": (1, "write /r/locks/1-tmp: no space left on device" + STACK, Outcome.FULL, "no space left"),
     "a stack in JSON": (1, as_json("something new" + STACK), Outcome.FAILED, "something new"),
+    "a panic": (2, "panic: nil map\n\ngoroutine 1 [running]:\nmain.run(0x1, 0x2)\n\ta.go:1", Outcome.FAILED, "nil map"),
+    "unknown JSON": (1, 'something new\n{"message_type":"novel"}', Outcome.FAILED, "something new"),
     "a quota": (None, retry("Save(<data/1>)", "Bucket quota exceeded"), Outcome.FULL, "quota"),
     "silence": (None, retry("Load(<data/1>, 0, 0)", "InternalError"), Outcome.UNREACHABLE, "InternalError"),
     "a lost pack": (1, "pack 581a: does not exist" + ERRORS, Outcome.DAMAGED, "pack 581a"),
