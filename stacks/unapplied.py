@@ -22,7 +22,7 @@ REMEDIES = {
     VARIABLE: "set each variable, or write ${NAME:-} to allow an empty value ($$ is a dollar)",
     RUNTIME: "remove runtime: to run the service without that isolation",
     SECCOMP: "deploy as an admin, from a machine that has the profile, or remove it from security_opt",
-    NETWORK: "give the network a new name, so that the services move to a new one",
+    NETWORK: "name a new network that has the setting, so that the services move to it",
     VOLUME: "correct its name, create it with `flota volume create`, or remove `external: true`",
 }
 
@@ -87,14 +87,21 @@ class LastRevisions:
 def judge(stack: Stack, state: StackState, last: LastRevisions) -> Verdict:
     """Return what a deploy of `stack` would not apply, and whether it is refused for that."""
     entries = dict(stack.unapplied)
+    # The files list each protection of an external network. Only those that an existing one lacks are unapplied.
+    networks = {network.spec.annotations.name: network.spec for network in state.all_networks.values()}
+    for key in [key for key in entries if kind_of(key) == NETWORK]:
+        name, _, setting = key.partition(" ")[2].rpartition(" ")
+        if name not in networks or setting in protections_of(networks[name]):
+            del entries[key]
     for spec in stack.networks:
         if (existing := state.networks.get(name := spec.annotations.name)) is not None:
-            for setting in _protections(spec) - _protections(existing.spec):
+            for setting in protections_of(spec) - protections_of(existing.spec):
                 entries[f"{NETWORK} {name} {setting}"] = f"network {name} exists, and cannot become {setting}"
     return Verdict(entries, described({key: text for key, text in entries.items() if not last.had(key)}))
 
 
-def _protections(spec: NetworkSpec) -> set[str]:
+def protections_of(spec: NetworkSpec) -> set[str]:
+    """Return the settings that protect a network, and that it can get only when it is created."""
     return {word for word, is_set in (("internal", spec.internal), ("encrypted", is_encrypted(spec))) if is_set}
 
 
@@ -103,7 +110,13 @@ def _keys_of(revision: StackRevision, stored: StoredRevision) -> Iterator[str]:
     if revision.lists_unapplied:
         return
     for spec in revision.networks:
-        yield from (f"{NETWORK} {spec.annotations.name} {setting}" for setting in _protections(spec))
+        yield from (f"{NETWORK} {spec.annotations.name} {setting}" for setting in protections_of(spec))
+    # The settings of external networks were dropped without a warning.
+    external = {one.target for spec in revision.services for one in spec.task.networks}
+    external -= {spec.annotations.name for spec in revision.networks}
+    for setting in ("internal", "encrypted"):
+        if setting in stored.compose.text or not stored.compose.text:
+            yield from (f"{NETWORK} {name} {setting}" for name in external)
     services = [spec.annotations.name for spec in revision.services]
     for warning in revision.warnings:
         yield from _warned_of(warning, revision.stack, services)

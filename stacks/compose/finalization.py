@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from flota.model.networks.network_options import ENCRYPTED_OPTION
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Severity
 from flota.specs.services.hooks import HOOKS
@@ -283,8 +284,11 @@ def _check_object(section: str, entry: Map, location: SourceLocation) -> Iterato
     Yields a warning for each ignored key.
     """
     if entry.get("external"):
-        unknown = [key for key in entry if key.startswith("x-") and key != GENERATE]
-        for key in [key for key in entry if key not in ("external", "name", *unknown)]:
+        kept = [key for key in entry if key.startswith("x-") and key != GENERATE]
+        if section == "networks" and (entry.get("internal") or ENCRYPTED_OPTION in entry.get("driver_opts", {})):
+            # A deploy checks that the network has these protections.
+            kept += ["internal", "driver_opts"]
+        for key in [key for key in entry if key not in ("external", "name", *kept)]:
             here = location.of(entry, key)
             yield finding_at(
                 here, f"it is ignored: an external {section.removesuffix('s')} is made elsewhere", Severity.HINT

@@ -1,4 +1,4 @@
-"""Reads the seccomp profiles of a project, and lists what its files ask for and no deploy can apply (unapplied.py)."""
+"""Reads the seccomp profiles of a project, and lists what a deploy of its files may not apply (unapplied.py)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from flota.stacks.compose.tree import Place, SourceLocation
 from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import Stack
 from flota.stacks.translation.names import scoped
-from flota.stacks.unapplied import RUNTIME, SECCOMP, VARIABLE
+from flota.stacks.unapplied import NETWORK, RUNTIME, SECCOMP, VARIABLE, protections_of
+from flota.v1.specs_pb2 import NetworkSpec
 
 # These isolate a task no better than the node's own runtime does.
 _PLAIN_RUNTIMES = ("", "runc", "crun", "nvidia")
@@ -42,6 +43,17 @@ def add_protections(stack: Stack, project: Project) -> None:
 
     for name, place in project.unset.items():
         add(f"{VARIABLE} {name}", f"the variable {name} is not set", place)
+    networks = project.tree.get("networks", {})
+    for key, entry in networks.items():
+        if entry.get("external") and (NETWORK, name := entry.get("name") or key) in stack.external:
+            asked = NetworkSpec(internal=entry.get("internal", False))
+            asked.driver.options.update(entry.get("driver_opts", {}))
+            for setting in protections_of(asked):
+                add(
+                    f"{NETWORK} {name} {setting}",
+                    f"the external network {name} is not {setting}",
+                    networks.place_of(key),
+                )
     containers = {spec.annotations.name: spec.task.container for spec in stack.services}
     for key, service in project.tree["services"].items():
         name = scoped(stack.name, key)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from flota.client.errors import Missing
@@ -79,10 +79,13 @@ async def inventory(session: Session, name: str) -> Inventory:
 
 async def judged(session: Session, stack: Stack, existing: StackState) -> Verdict:
     """Return what a deploy of `stack` would not apply, as far as a client can tell."""
+    from flota.v1.control_pb2 import ListNetworksRequest
     from flota.v1.stack_pb2 import GetStackRequest
 
     request = GetStackRequest(name=stack.name, with_revisions=True, with_source=bool(stack.unapplied))
     past = (await session.control.GetStack(request)).revisions
+    networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
+    existing = replace(existing, all_networks={network.id: network for network in networks})
     return judge(stack, existing, LastRevisions.before(stack, existing, past))
 
 

@@ -1,6 +1,7 @@
 """Judges whether a deploy applies its files (stacks/unapplied.py), with what only the leader knows."""
 
 import asyncio
+from dataclasses import replace
 
 from flota.manager.access.permissions import is_admin
 from flota.manager.controllers.stacks.history import revisions
@@ -19,7 +20,7 @@ async def judge(store: Store, op: Operation, stack: Stack, state: StackState) ->
         last.keys.update(f"{unapplied.VARIABLE} {name}" for name in followed.status.unset_variables)
     if not is_admin(op.caller_in(store.trial())):
         withhold_profiles(stack, last)
-    files = unapplied.judge(stack, state, last)
+    files = unapplied.judge(stack, replace(state, all_networks={one.id: one for one in store.networks}), last)
     before = [service.spec for service in state.services.values()]
     before += [spec for revision in last.revisions for spec in revision.services]
     volumes = await external_volumes.judge(stack.services, before, store, op.volumes_on)

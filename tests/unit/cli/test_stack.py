@@ -560,3 +560,14 @@ def test_a_file_that_would_not_be_applied_is_refused(
     assert working.cluster.service("shop_web").spec.task.container.image.startswith("web:1")
     assert refusal in deploy(flota, path, "--plan").out
     assert flota("stack", "config", "-c", str(path)).status == 0
+
+
+@pytest.mark.usefixtures("either_engine")
+@pytest.mark.parametrize(("flags", "status"), [([], 1), (["--internal"], 0)])
+def test_an_external_network_must_have_the_protections_of_the_file(
+    working: Daemon, flota: Flota, tmp_path: Path, flags: list[str], status: int
+) -> None:
+    assert flota("network", "create", *flags, "back").status == 0
+    text = "services: {web: {image: 'web:1', networks: [back]}}\nnetworks: {back: {external: true, internal: true}}"
+    done = deploy(flota, write(tmp_path, text), "--detach")
+    assert (done.status, "network back is not internal" in done.err) == (status, bool(status)), done.err
