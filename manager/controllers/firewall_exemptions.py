@@ -9,6 +9,7 @@ import copy
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from flota.manager.store import Store, Transaction, WatchClosed, tasks_of
@@ -19,7 +20,7 @@ from flota.model.networks.port_ranges import host_mode_ports, port_ranges
 from flota.model.routes.reverse_proxy import PORTS
 from flota.model.task_states import REPLICAS
 from flota.specs.dashboard import as_service
-from flota.specs.ownership import STACK
+from flota.specs.networks.firewall_exemptions import PROXY, owner_of
 from flota.v1.objects_pb2 import FirewallExemptions, Service
 from flota.v1.types_pb2 import NodeState, PortConfig
 
@@ -113,12 +114,13 @@ def _published(store: Store) -> Generator[None, None, set[OwnedPort]]:
 
 
 def _of_service(store: Store, service: Service) -> Iterator[OwnedPort]:
-    annotations = service.spec.annotations
-    owner = annotations.labels.get(STACK, annotations.name)
+    owner = owner_of(service.spec)
     ranges = [*port_ranges(service.spec.endpoint), *port_ranges(service.endpoint)]
     # Nodes choose the missing numbers of host-mode ports.
     if any(not port.published_port for port in host_mode_ports(service.spec.endpoint)):
         ranges += (ports for task in tasks_of(store, service.id, REPLICAS) for ports in port_ranges(task.status.ports))
+    # A port on loopback has no outside clients to lose, and must obey the firewall once it moves to another address.
+    ranges = [ports for ports in ranges if not ip_address(ports.first.host_address or "::").is_loopback]
     yield from (OwnedPort(owner, ports.first.protocol, number) for ports in ranges for number in ports.published)
     if service.spec.routes:
-        yield from (OwnedPort("", TCP, number) for number in PORTS)
+        yield from (OwnedPort(PROXY, TCP, number) for number in PORTS)

@@ -16,6 +16,7 @@ from pathlib import Path
 from random import Random
 
 from flota.model.networks.network_options import is_encrypted
+from flota.model.networks.node_ports import DYNAMIC_HOST_PORTS
 from flota.model.networks.port_ranges import PortRange, host_mode_ports, port_ranges
 from flota.overlay.addresses import network_namespace, version_of
 from flota.overlay.desired import published_ports as publish
@@ -38,8 +39,7 @@ from flota.overlay.tasks.segments import Uplink, Uplinks
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 
-# The range for host-mode ports that specify no number. The routing mesh uses lower ports.
-_FIRST, _LAST = 49153, 65535
+_FIRST, _LAST = DYNAMIC_HOST_PORTS[0], DYNAMIC_HOST_PORTS[-1]
 _SOCKETS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _ADMISSION = "its firewall to published ports"
 

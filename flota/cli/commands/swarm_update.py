@@ -78,7 +78,7 @@ async def update(session: Session, /, **flags: Any) -> None:
 
 def _exempt(cluster: Cluster, text: str) -> list[FirewallExemptions.Ports]:
     """Return the ports that a value of --enforce-firewall names. Raises BadFlag, CommandFailed, SpecError."""
-    from flota.specs.networks.firewall_exemptions import Ports, is_exempt
+    from flota.specs.networks.firewall_exemptions import Ports, exempt_owners
     from flota.specs.syntax.ports import port_number, protocol_of
 
     if not cluster.HasField("firewall_exemptions"):
@@ -91,7 +91,7 @@ def _exempt(cluster: Cluster, text: str) -> list[FirewallExemptions.Ports]:
     ports.last = port_number(last, text) if dash else ports.first
     if ports.last < ports.first:
         raise BadFlag(f"invalid --enforce-firewall {text!r}: the range ends before it begins")
-    if not is_exempt(cluster.firewall_exemptions, ports.protocol, range(ports.first, ports.last + 1)):
+    if not exempt_owners(cluster.firewall_exemptions, ports.protocol, range(ports.first, ports.last + 1)):
         raise CommandFailed(f"port {text} has no exception: the nodes' firewalls decide about it already")
     return [ports]
 

@@ -15,6 +15,8 @@ IMAGE_PORT = 7946
 VOLUME_PORTS = range(7954, 7962)
 # UDP, for encrypted networks: one for each of a node's two keys.
 ENCRYPTED_PORTS = (51820, 51821)
+# For host-mode ports that specify no number. The routing mesh uses lower ports.
+DYNAMIC_HOST_PORTS = range(49153, 65536)
 # The maximum length of NodeDescription.listeners.
 MAX_LISTENERS = 200
 # The maximum length of NodeDescription.bypassed_ports and closed_ports.

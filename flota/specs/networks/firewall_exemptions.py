@@ -2,16 +2,23 @@
 
 from collections.abc import Iterator
 
+from flota.specs.ownership import STACK
 from flota.v1.objects_pb2 import FirewallExemptions
+from flota.v1.specs_pb2 import ServiceSpec
 
 Ports = FirewallExemptions.Ports
+# The owner of the reverse proxy's ports.
+PROXY = ""
 
 
-def is_exempt(exemptions: FirewallExemptions, protocol: int, numbers: range) -> bool:
-    """Whether any of these ports is exempt."""
-    return any(
-        one.protocol == protocol and one.first < numbers.stop and numbers.start <= one.last for one in exemptions.ports
-    )
+def owner_of(spec: ServiceSpec) -> str:
+    return spec.annotations.labels.get(STACK, spec.annotations.name)
+
+
+def exempt_owners(exemptions: FirewallExemptions, protocol: int, numbers: range) -> set[str]:
+    """Return the owners for whom any of these ports is exempt."""
+    alike = (one for one in exemptions.ports if one.protocol == protocol)
+    return {one.owner for one in alike if one.first < numbers.stop and numbers.start <= one.last}
 
 
 def end_exemption(exemptions: FirewallExemptions, ended: Ports) -> None:

@@ -1,18 +1,20 @@
 """The published ports that a node's firewall denies: those that it closes, and those that bypass it."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 
 from flota.manager.problems.model import ADVICE, AsyncFindings, Code, View, each, whole_swarm
 from flota.manager.problems.rules.host_conflicts import port_conflicts_of, with_host_ports
-from flota.manager.store import Store
+from flota.manager.store import Store, tasks_of
 from flota.model.command_lines import shell_words
 from flota.model.networks.port_ranges import PortRange
 from flota.model.routes.reverse_proxy import PORTS
-from flota.specs.networks.firewall_exemptions import is_exempt
+from flota.model.task_states import REPLICAS
+from flota.specs.networks.firewall_exemptions import exempt_owners
 from flota.specs.networks.firewalls import DeniedPorts, bypassing, closed, has_firewall, tcp_port, whole_ranges
 from flota.specs.networks.port_conflicts import ingress_ports
 from flota.specs.problems import FIREWALL_BYPASSED_CODE, FIREWALL_CLOSED_CODE
+from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.v1.objects_pb2 import Cluster, Node, Service
 from flota.v1.problems_pb2 import Problem
 
@@ -36,7 +38,7 @@ BYPASSED = Code(
 )
 
 
-@whole_swarm("node", "service", "cluster")
+@whole_swarm("node", "service", "task", "cluster")
 def firewalls(view: View) -> AsyncFindings:
     return _firewall_problems(view.store, list(view.store.nodes))
 
@@ -52,15 +54,27 @@ async def _firewall_problems(store: Store, nodes: Iterable[Node]) -> AsyncIterat
     cluster = store.cluster or Cluster()
     async for service in each(list(store.services) if protected else []):
         whose = f"service {service.spec.annotations.name}: published"
-        for ports in whole_ranges(service.endpoint):
-            is_ingress = ingress_ports([ports.first])
-            publishing = list(protected.values()) if is_ingress else with_host_ports(store, service, protected)
+        for ports, publishing in _published(store, service, protected):
             for problem in _of_ports(cluster, service, whose, ports, publishing):
                 yield problem
             await asyncio.sleep(0)
     async for node in each(protected.values()):
         for problem in _of_node(cluster, node):
             yield problem
+
+
+def _published(store: Store, service: Service, nodes: Mapping[str, Node]) -> list[tuple[PortRange, list[Node]]]:
+    """Return a service's ports, each with those of the nodes that publish it."""
+    found = [
+        (ports, list(nodes.values()) if ingress_ports([ports.first]) else with_host_ports(store, service, nodes))
+        for ports in whole_ranges(service.endpoint)
+    ]
+    # Nodes choose the missing numbers of host-mode ports.
+    unnumbered = {(ports.first.protocol, ports.first.target_port) for ports, _ in found if not ports.published}
+    for task in filter(is_started_and_healthy, tasks_of(store, service.id, REPLICAS)) if unnumbered else ():
+        chosen = (port for port in task.status.ports.ports if (port.protocol, port.target_port) in unnumbered)
+        found += ((PortRange(port), [nodes[task.node_id]]) for port in chosen if task.node_id in nodes)
+    return found
 
 
 def _of_node(cluster: Cluster, node: Node) -> Iterator[Problem]:
@@ -80,7 +94,7 @@ def _of_ports(
     for denied in closed(ports, nodes):
         yield CLOSED.problem(subject, f"{whose} {denied.closed_text}", denied.remedy, part=denied.name)
     for denied in bypassing(ports, nodes):
-        if is_exempt(cluster.firewall_exemptions, denied.protocol, denied.numbers):
+        if exempt_owners(cluster.firewall_exemptions, denied.protocol, denied.numbers):
             ending = f"flota swarm update --enforce-firewall {shell_words(denied.name)}"
             fix = f"{denied.remedy}; then, to end the exception: {ending}"
         elif not ports.first.allow:

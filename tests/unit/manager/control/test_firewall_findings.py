@@ -1,5 +1,7 @@
 """What a change says of the ports that a node's firewall denies."""
 
+from copy import deepcopy
+
 import pytest
 from google.protobuf.text_format import Parse
 
@@ -9,6 +11,7 @@ from tests.unit.manager.control.specs import service_spec
 
 UFW = 'firewall: "ufw" first: 23 last: 65535'
 PORT = "endpoint { ports { published_port: 8080 target_port: 80 } }"
+HOST_MODE = "endpoint { ports { target_port: 80 publish_mode: PUBLISH_MODE_HOST } }"
 RANGE = "endpoint { ports { published_port: 8080 target_port: 80 } ports { published_port: 8081 target_port: 81 } }"
 
 
@@ -49,6 +52,8 @@ async def test_a_closed_port_comes_with_the_command_that_opens_it(cluster, repor
         (f"closed_ports {{ {UFW} }}", RANGE, "8080-8081/tcp is closed by the firewall (ufw on edge); to admit all"),
         # A port without a number, and the reverse proxy's ports, are closed too.
         (f"closed_ports {{ {UFW} }}", "endpoint { ports { target_port: 80 } }", "30000-32767/tcp is closed"),
+        (f"closed_ports {{ {UFW} }}", HOST_MODE, "49153-65535/tcp is closed"),
+        ('closed_ports { firewall: "ufw" first: 1 last: 49152 }', HOST_MODE, ""),
         (f"closed_ports {{ {UFW} }}", 'routes { host: "a.test" port: 80 }', "on edge: ufw allow 443/tcp"),
         ('closed_ports { firewall: "ufw" first: 81 last: 443 }', 'routes { host: "a.test" port: 80 plain: true }', ""),
     ],
@@ -57,3 +62,21 @@ async def test_a_change_says_what_the_node_enforces(cluster, description, spec, 
     said = await warnings(cluster, description, spec)
     assert expected in said if expected else not said
     assert ("closed" in said) == ("closed" in expected or "allow 443" in expected)
+
+
+@pytest.mark.parametrize(
+    ("owner", "spec", "expected"),
+    [
+        ("web", PORT, "8080/tcp bypasses"),
+        ("removed", PORT, "8080/tcp is closed"),
+        ("", 'routes { host: "a.test" port: 80 plain: true }', ""),
+        ("removed", 'routes { host: "a.test" port: 80 plain: true }', "80/tcp is closed"),
+    ],
+)
+async def test_a_port_that_was_exempt_for_another_owner_is_closed(cluster, owner, spec, expected):
+    changed = deepcopy(cluster.store.cluster)
+    changed.firewall_exemptions.ports.add(first=80, last=8080, owner=owner)
+    await cluster.store.update(lambda tx: tx.update(changed))
+    said = await warnings(cluster, f"bypassed_ports {{ {UFW} }}", spec)
+    assert expected in said
+    assert len(said.splitlines()) == bool(expected)

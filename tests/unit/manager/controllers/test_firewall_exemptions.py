@@ -50,6 +50,12 @@ async def test_the_first_new_leader_records_all_published_ports():
     ]  # fmt: skip
 
 
+async def test_a_port_on_loopback_gets_no_exemption():
+    addresses = {5432: "127.0.0.1", 6379: "::1", 8080: "192.0.2.1"}
+    ports = [{"published_port": number, "host_address": address} for number, address in addresses.items()]
+    assert exempt(await upgraded(service("db", endpoint={"ports": ports}))) == [("db", 8080, 8080)]
+
+
 @pytest.mark.parametrize(
     ("level", "had_new_leader", "is_exempt"),
     [

@@ -341,6 +341,16 @@ async def test_a_port_that_a_firewall_denies_is_advice(swarm, port, count, code,
     assert [line.partition(" → ")[0] for line in await swarm.said(code)] == [text] * count
 
 
+@pytest.mark.parametrize(("number", "commands"), [(50000, ["ufw allow 50000/tcp"]), (60000, [])])
+async def test_a_host_mode_port_is_checked_at_the_number_that_its_node_chose(swarm, number, commands):
+    [task] = await swarm.add(running=1)
+    port = "publish_mode: PUBLISH_MODE_HOST target_port: 80"
+    await swarm.change(swarm.node("m1"), 'description { closed_ports { firewall: "ufw" first: 23 last: 59999 } }')
+    await swarm.change(swarm.service("web"), f"endpoint {{ ports {{ {port} }} }}")
+    await swarm.change(task, f"status {{ ports {{ ports {{ {port} published_port: {number} }} }} }}")
+    assert [line.partition("on m1: ")[2] for line in await swarm.said("firewall-closed")] == commands
+
+
 async def test_an_exempt_port_comes_with_the_commands_that_admit_it_and_end_the_exception(swarm):
     await swarm.add()
     denied = 'bypassed_ports { firewall: "ufw" first: 80 last: 5432 }'
