@@ -41,6 +41,8 @@ FIREWALL_DECIDES = Feature(13, "a final list of the ports that bypass firewalls"
 LOGS_OF_STACKS = Feature(13, "logs that are limited to a user's stacks")
 KEPT_DATA = Feature(13, "services that stay with their data")
 TUNNELS_ALWAYS = Feature(13, "--node-tunnels always")
+STACK_PREFIXES = Feature(13, "a prefix of stacks")
+QUOTAS = Feature(13, "a quota")
 
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:

@@ -59,6 +59,7 @@ class User(_message.Message):
     EXPIRES_AT_FIELD_NUMBER: _builtins.int
     SERIAL_FIELD_NUMBER: _builtins.int
     STACKS_FIELD_NUMBER: _builtins.int
+    QUOTA_FIELD_NUMBER: _builtins.int
     INVITATION_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     RENEWED_AT_FIELD_NUMBER: _builtins.int
@@ -88,7 +89,11 @@ class User(_message.Message):
 
     @_builtins.property
     def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The stacks to which an operator's changes are limited. Empty = no limit."""
+        """The stacks to which an operator's changes are limited: names, or prefixes with a final `*`. Empty = no limit."""
+
+    @_builtins.property
+    def quota(self) -> Global___Quota:
+        """The cap on the reservations of those stacks."""
 
     @_builtins.property
     def invitation(self) -> Global___Invitation:
@@ -115,6 +120,7 @@ class User(_message.Message):
         expires_at: _timestamp_pb2.Timestamp | None = ...,
         serial: _builtins.str = ...,
         stacks: _abc.Iterable[_builtins.str] | None = ...,
+        quota: Global___Quota | None = ...,
         invitation: Global___Invitation | None = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         renewed_at: _timestamp_pb2.Timestamp | None = ...,
@@ -123,13 +129,44 @@ class User(_message.Message):
         groups: _abc.Iterable[_builtins.str] | None = ...,
         locked_out: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "renewed_at", b"renewed_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "quota", b"quota", "renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "fixed_end", b"fixed_end", "groups", b"groups", "invitation", b"invitation", "keys", b"keys", "locked_out", b"locked_out", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "fixed_end", b"fixed_end", "groups", b"groups", "invitation", b"invitation", "keys", b"keys", "locked_out", b"locked_out", "name", b"name", "quota", b"quota", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___User: _TypeAlias = User  # noqa: Y015
+
+@_typing.final
+class Quota(_message.Message):
+    """Quota is an amount of reservations. In a cap, zero means no limit."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NANO_CPUS_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    nano_cpus: _builtins.int
+    memory_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        nano_cpus: _builtins.int | None = ...,
+        memory_bytes: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_nano_cpus", b"_nano_cpus", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes", "_nano_cpus", b"_nano_cpus", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__memory_bytes: _TypeAlias = _typing.Literal["memory_bytes"]  # noqa: Y015
+    _WhichOneofArgType__memory_bytes: _TypeAlias = _typing.Literal["_memory_bytes", b"_memory_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__nano_cpus: _TypeAlias = _typing.Literal["nano_cpus"]  # noqa: Y015
+    _WhichOneofArgType__nano_cpus: _TypeAlias = _typing.Literal["_nano_cpus", b"_nano_cpus"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__memory_bytes) -> _WhichOneofReturnType__memory_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__nano_cpus) -> _WhichOneofReturnType__nano_cpus | None: ...
+
+Global___Quota: _TypeAlias = Quota  # noqa: Y015
 
 @_typing.final
 class Invitation(_message.Message):
@@ -197,6 +234,7 @@ class CreateUserRequest(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     CSR_FIELD_NUMBER: _builtins.int
     STACKS_FIELD_NUMBER: _builtins.int
+    QUOTA_FIELD_NUMBER: _builtins.int
     LIFE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: Global___UserRole.ValueType
@@ -205,6 +243,10 @@ class CreateUserRequest(_message.Message):
     @_builtins.property
     def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only for operators."""
+
+    @_builtins.property
+    def quota(self) -> Global___Quota:
+        """Only for operators with stacks."""
 
     @_builtins.property
     def life(self) -> _duration_pb2.Duration:
@@ -217,11 +259,12 @@ class CreateUserRequest(_message.Message):
         role: Global___UserRole.ValueType = ...,
         csr: _builtins.bytes = ...,
         stacks: _abc.Iterable[_builtins.str] | None = ...,
+        quota: Global___Quota | None = ...,
         life: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["life", b"life"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["life", b"life", "quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["csr", b"csr", "life", b"life", "name", b"name", "role", b"role", "stacks", b"stacks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["csr", b"csr", "life", b"life", "name", b"name", "quota", b"quota", "role", b"role", "stacks", b"stacks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -415,6 +458,7 @@ class UpdateUserRequest(_message.Message):
     REMOVE_STACKS_FIELD_NUMBER: _builtins.int
     ALL_STACKS_FIELD_NUMBER: _builtins.int
     STACKS_FIELD_NUMBER: _builtins.int
+    QUOTA_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: Global___UserRole.ValueType
     """Unspecified = unchanged. The stacks are cleared when the user stops being an operator."""
@@ -430,6 +474,10 @@ class UpdateUserRequest(_message.Message):
     def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If not empty, these replace the user's stacks."""
 
+    @_builtins.property
+    def quota(self) -> Global___Quota:
+        """An unset amount is unchanged. The quota is cleared when the user stops being limited to stacks."""
+
     def __init__(
         self,
         *,
@@ -439,10 +487,11 @@ class UpdateUserRequest(_message.Message):
         remove_stacks: _abc.Iterable[_builtins.str] | None = ...,
         all_stacks: _builtins.bool = ...,
         stacks: _abc.Iterable[_builtins.str] | None = ...,
+        quota: Global___Quota | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_stacks", b"add_stacks", "all_stacks", b"all_stacks", "name", b"name", "remove_stacks", b"remove_stacks", "role", b"role", "stacks", b"stacks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_stacks", b"add_stacks", "all_stacks", b"all_stacks", "name", b"name", "quota", b"quota", "remove_stacks", b"remove_stacks", "role", b"role", "stacks", b"stacks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -499,6 +548,7 @@ class GetCallerResponse(_message.Message):
     EXPIRES_AT_FIELD_NUMBER: _builtins.int
     FORMER_ROOT_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     renew: _builtins.bool
     """About the certificate in the request: whether to call RenewCertificate, when it expires, and whether its root was
@@ -517,6 +567,10 @@ class GetCallerResponse(_message.Message):
 
     @_builtins.property
     def expires_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def reserved(self) -> Global___Quota:
+        """What the user's stacks reserve, if the user has a quota."""
+
     def __init__(
         self,
         *,
@@ -527,10 +581,11 @@ class GetCallerResponse(_message.Message):
         expires_at: _timestamp_pb2.Timestamp | None = ...,
         former_root: _builtins.bool = ...,
         root: _builtins.bytes = ...,
+        reserved: Global___Quota | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "user", b"user"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "reserved", b"reserved", "user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "expires_at", b"expires_at", "former_root", b"former_root", "managers", b"managers", "renew", b"renew", "root", b"root", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "expires_at", b"expires_at", "former_root", b"former_root", "managers", b"managers", "renew", b"renew", "reserved", b"reserved", "root", b"root", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -598,17 +653,44 @@ Global___ListUsersRequest: _TypeAlias = ListUsersRequest  # noqa: Y015
 class ListUsersResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class ReservedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___Quota: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___Quota | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     USERS_FIELD_NUMBER: _builtins.int
+    RESERVED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]: ...
+    @_builtins.property
+    def reserved(self) -> _containers.MessageMap[_builtins.str, Global___Quota]:
+        """What the stacks of each user with a quota reserve, by the user's name."""
+
     def __init__(
         self,
         *,
         users: _abc.Iterable[Global___User] | None = ...,
+        reserved: _abc.Mapping[_builtins.str, Global___Quota] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reserved", b"reserved", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
