@@ -84,5 +84,8 @@ def _is_confirmed(name: str, planned: RemoveStackVolumesResponse, force: bool) -
     """On a terminal, list the data that would be removed, and ask."""
     lines = [f"volume {volume.name} on {volume.node}" for volume in planned.volumes]
     lines += [f"generated secret {secret.name}" for secret in planned.secrets]
-    warning = "\n  ".join([f"This will remove stack {name}, and delete for good:", *lines])
-    return confirmed(warning, force or not lines or not sys.stdin.isatty())
+    if force or not lines or not sys.stdin.isatty():
+        return True
+    for line in lines:
+        echo(line, err=True)
+    return confirmed(f"This will remove stack {name}, and delete the data above for good.", force=False)
