@@ -22,6 +22,7 @@ from flota.stacks.compose.loading import PROJECT_NAME, Source, documents_of, loa
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.tree import Items, Map, SourceLocation
 from flota.stacks.errors import ComposeError
+from flota.stacks.fields import GENERATE
 from flota.stacks.model import Stack, StackState
 from flota.stacks.source import HIDDEN, source_of
 from flota.stacks.translation.names import IMAGE, check_stack_name, scoped
@@ -260,7 +261,8 @@ class _Completer:
     def _keep_content(self, section: str, key: str, entry: Map, location: SourceLocation) -> None:
         """Make an unchanged secret or config with unknown content an external reference to its deployed version."""
         is_unknown = "file" in entry or "environment" in entry or self._lack(entry.get("content"))
-        if not is_unknown or entry.get("external") or not self._is_unchanged(section, key):
+        is_generated = entry.get(GENERATE) not in (None, False)
+        if not is_unknown or is_generated or entry.get("external") or not self._is_unchanged(section, key):
             return
         name = str(entry.get("name") or scoped(self._name, key)).replace(f"${{{PROJECT_NAME}}}", self._name)
         existing, word = self._deployed.existing, section.removesuffix("s")

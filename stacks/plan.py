@@ -233,7 +233,7 @@ class _FilePlanner:
         """Yield a step for each secret and config whose content the files give."""
         state = self._state
         for secret in self._stack.secrets:
-            if secret.generate_length:
+            if GENERATED in secret.annotations.labels:
                 chosen = choose_generated(secret.annotations.name, state.secrets, self._mounted["secret"])
             else:
                 chosen = choose_secret(secret, state.secrets, same_secret)

@@ -28,7 +28,7 @@ _UNDER_DEPLOY = {
     "pids_limit": ("resources", "limits", "pids"),
     "mem_reservation": ("resources", "reservations", "memory"),
 }
-_CONTENT = ("file", "environment", "content", "driver", GENERATE)
+_CONTENT = ("file", "environment", "content", "driver")
 # Each hint compares a name with those of all services.
 _MAX_HINTS = 10
 # Variable overrides by env file path. An env file with overrides need not exist.
@@ -297,13 +297,13 @@ def _check_object(section: str, entry: Map, location: SourceLocation) -> Iterato
         return
     if section not in ("secrets", "configs"):
         return
-    sources = [key for key in _CONTENT if key in entry and (key != GENERATE or section == "secrets")]
-    if not sources:
+    sources = [key for key in _CONTENT if key in entry]
+    if not sources and not (section == "secrets" and GENERATE in entry):
         hint = f" (or {GENERATE}: true)" if section == "secrets" else ""
         location.fail(
             f"where does its content come from? file:, environment:, content: or external: true is needed{hint}"
         )
     if len(sources) > 1:
         location.of(entry, sources[1]).fail(f"{sources[0]}: and {sources[1]}: cannot both give the content")
-    if sources[0] == "driver":
+    if sources == ["driver"]:
         location.of(entry, "driver").fail("drivers for secrets are not supported; use file:, environment: or content:")

@@ -14,6 +14,7 @@ from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote
 from flota.stacks.compose.finalization import name_built_images
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation, copy
+from flota.stacks.fields import GENERATE
 from flota.stacks.translation.objects import data_of
 
 # Keys that are passed to the builder.
@@ -220,5 +221,7 @@ def _secret(entry: Map, location: SourceLocation, project: Project) -> tuple[str
     defined = secrets[source]
     if defined.get("external"):
         location.fail(f"secret {source!r} is external: its content is known to the swarm only")
+    if GENERATE in defined:
+        location.fail(f"secret {source!r} is generated: its content is known to the swarm only")
     top = SourceLocation(project.tree.place, ()).of(project.tree, "secrets").of(secrets, source)
     return entry.get("target", source), data_of(defined, top, project.environment)

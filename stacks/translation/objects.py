@@ -12,15 +12,18 @@ from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_fi
 from flota.specs.rules.network import check_network
 from flota.stacks.compose.files import read_bytes
 from flota.stacks.compose.limits import CONTENT, spend
+from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.fields import GENERATE
+from flota.stacks.model import Stack
 from flota.stacks.translation.names import labels, object_name
 from flota.stacks.translation.spec_errors import FILE, NETWORK, refusing
 from flota.stacks.versions import GENERATED
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, IpamConfig
 
+_SOURCES = ("file", "environment", "content")
 # Options of a bridge with their default values. An overlay network behaves in the same way.
 _BRIDGE_DEFAULTS = {
     "com.docker.network.bridge.default_bridge": "false",
@@ -100,6 +103,21 @@ def secret_spec(
     return spec
 
 
+def use_sources(stack: Stack, project: Project) -> None:
+    """Give each generated secret its source's content, if it has one. Raises ComposeError.
+
+    A take-over needs this, because the data that it copies knows the password that Docker Compose has read.
+    """
+    tree, specs = project.tree, {spec.annotations.name: spec for spec in stack.secrets}
+    for key, entry in tree.get("secrets", {}).items():
+        if GENERATE in entry and any(source in entry for source in _SOURCES):
+            location = SourceLocation(tree.place, ()).of(tree, "secrets").of(tree["secrets"], key)
+            spec = specs[object_name(stack.name, key, entry, location)]
+            spec.ClearField("generate_length")
+            spec.data = data_of(entry, location, project.environment)
+            _check("secret", spec, entry, location)
+
+
 def config_spec(
     stack: str, name: str, entry: Map, location: SourceLocation, environment: Mapping[str, str]
 ) -> ConfigSpec:
@@ -119,7 +137,7 @@ def _check(word: str, spec: SecretSpec | ConfigSpec, entry: Map, location: Sourc
     spend(CONTENT, len(spec.data), location.place)
     with refusing(entry, location, FILE):
         check_file_head(word, spec)
-    source = next(key for key in ("file", "environment", "content", GENERATE) if key in entry)
+    source = next(key for key in (*_SOURCES, GENERATE) if key in entry)
     with refusing(entry, location.of(entry, source), FILE):
         check_file_spec(word, spec)
 

@@ -99,7 +99,15 @@ async def deploy(
     preview = plan or taking_over
     storage_of = await read_storage(session) if shipping else None
     stack = load_stack(
-        files, env_files, profiles, name, building=building, preview=preview, shipping=shipping, storage_of=storage_of
+        files,
+        env_files,
+        profiles,
+        name,
+        building=building,
+        preview=preview,
+        shipping=shipping,
+        taking_over=taking_over,
+        storage_of=storage_of,
     )
     if not plan:
         await actions.check_applied(session, stack)

@@ -116,6 +116,7 @@ def load_stack(
     building: bool = False,
     preview: bool = False,
     shipping: bool = False,
+    taking_over: bool = False,
     storage_of: Callable[[str], DeployedStorage] | None = None,
 ) -> Stack:
     """The stack that the files describe, with its builds if images are to be built. Raises CommandFailed.
@@ -127,6 +128,7 @@ def load_stack(
     from flota.stacks.errors import ComposeError
     from flota.stacks.source import source_of
     from flota.stacks.translation.names import check_stack_name
+    from flota.stacks.translation.objects import use_sources
     from flota.stacks.translation.stack import translate
 
     if name and name.endswith(SUFFIXES):
@@ -147,12 +149,15 @@ def load_stack(
             # Do not store the Compose source: the dashboard's editor would resolve its relative paths on a node.
             folder = project_folder(paths[0])
             storage = storage_of(own) if storage_of else None
-            return translate_with_files(
+            stack = translate_with_files(
                 project, check_stack_name(own), folder, LocalFolder(folder), storage, building=building, preview=preview
             )
-        stack = translate(project, check_stack_name(own), building=building, preview=preview)
+        else:
+            stack = translate(project, check_stack_name(own), building=building, preview=preview)
+        if taking_over:
+            use_sources(stack, project)
         # Do not store text from a pipe as the source: it may be decrypted, or have its variables substituted.
-        if not preview and all(path != "-" and os.path.isfile(path) for path in paths):
+        if not (preview or shipping) and all(path != "-" and os.path.isfile(path) for path in paths):
             stack.source = source_of(sources, project_folder(paths[0]), profiles, project, stack)
         return stack
     except ComposeError as error:

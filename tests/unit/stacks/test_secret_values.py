@@ -15,6 +15,7 @@ from flota.stacks.lint import find_all
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import plan
 from flota.stacks.records import trim
+from flota.stacks.translation.objects import use_sources
 from flota.stacks.translation.stack import translate
 from flota.stacks.versions import GENERATED
 from flota.v1.objects_pb2 import Secret
@@ -43,12 +44,31 @@ def test_the_client_asks_for_a_length_and_sends_no_value(value, length):
     [
         ("x-generate: {length: 7}", "secrets.db.x-generate.length"),
         ("x-generate: {lenght: 9}", "length"),
-        ("x-generate: true, content: a", "cannot both give the content"),
+        ("x-generate: true, content: a, file: b", "cannot both give the content"),
         ("x-generate: false", "where does its content come from"),
     ],
 )
 def test_invalid_x_generate_settings_are_refused(secret, why):
     assert why in refusal(file(secret))
+
+
+@pytest.mark.parametrize("source", ["file: ./missing", "environment: UNSET", "content: a"])
+def test_a_source_beside_x_generate_is_not_read(source):
+    assert stack(file(f"x-generate: true, {source}")).secrets == stack(GENERATING).secrets
+    assert between(file("content: b"), file(f"x-generate: true, {source}")).changes[0].action == "change"
+
+
+def test_a_take_over_stores_the_source_of_a_generated_secret_unless_the_secret_exists():
+    text = file("x-generate: true, content: a")
+    made = stack(text)
+    use_sources(made, project(text))
+    [secret] = [one.secret for one in deploy_changes(plan(made, StackState()), made) if one.kind == "secret"]
+    assert (secret.generate_length, secret.data, GENERATED in secret.annotations.labels) == (0, b"a", True)
+    assert plan(stack(text), state_after(made)).changes == []
+    assert plan(made, state_after(stack(GENERATING))).changes == []
+    missing = file("x-generate: true, environment: UNSET")
+    with pytest.raises(ComposeError, match="UNSET is not set"):
+        use_sources(stack(missing), project(missing))
 
 
 def test_a_variable_may_refer_only_to_the_services_own_secrets():
