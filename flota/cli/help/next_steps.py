@@ -65,6 +65,11 @@ _STEPS_BY_TEXT = (
     ("stack .*", f"cannot read it: {_NO_FILE}", "Check the path, which starts at the current directory"),
     (
         "exec",
+        r"executable file `(/usr)?(/bin/)?sh` not found.*",
+        "The image has no shell. Use the shell of another image: flota debug --image busybox TASK",
+    ),
+    (
+        "exec",
         r"executable file .* not found in \$PATH.*",
         "Try sh, or use the programs of another image: flota debug --image IMAGE TASK",
     ),

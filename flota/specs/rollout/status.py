@@ -17,7 +17,14 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.incremental import Steps, at_once, first, select
 from flota.specs.node_names import node_name
 from flota.specs.rollout import updates
-from flota.specs.rollout.lifecycle import awaits_ports, is_desired_to_run, is_down, is_started_and_wanted, occupies_node
+from flota.specs.rollout.lifecycle import (
+    awaits_ports,
+    is_desired_to_run,
+    is_down,
+    is_started_and_wanted,
+    is_unschedulable,
+    occupies_node,
+)
 from flota.specs.rollout.monitoring import Result, launched_at, monitor
 from flota.specs.rollout.monitoring import seconds_of as seconds_of
 from flota.specs.rollout.port_hints import port_hint
@@ -41,6 +48,7 @@ from flota.v1.releases_pb2 import Gate
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.types_pb2 import RolloutCause, TaskState
 
+COMMAND_WAITS = "the release command waits for a node"
 _MAX_NAMES = 5
 _RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 _STARTING, _PREPARING = TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_PREPARING
@@ -277,7 +285,7 @@ def _note_wait(
     if service.waits_for:
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_DEPENDENCY, f"waits for {service.waits_for}")
     elif updating and service.gate.stage:
-        _note_gate(rollout, service)
+        _note_gate(rollout, service, (yield from first(tasks, _is_unplaced_command)))
     elif has_no_node:
         _note_no_node(rollout, service, nodes)
     elif (updating or has_surplus) and (blocked := (yield from first(tasks, lambda task: bool(task.blocked_by)))):
@@ -350,11 +358,23 @@ def _block(rollout: Rollout, cause: "RolloutCause.ValueType", message: str) -> N
     rollout.phase, rollout.cause, rollout.message = Rollout.PHASE_BLOCKED, cause, message
 
 
-def _note_gate(rollout: Rollout, service: Service) -> None:
+def _is_unplaced_command(task: Task) -> bool:
+    return is_release(task) and is_desired_to_run(task) and is_unschedulable(task)
+
+
+def awaits_node_for_command(rollout: Rollout) -> bool:
+    """Whether the service's release command finds no node."""
+    return (rollout.step, rollout.cause) == (Rollout.STEP_RELEASE_COMMAND, RolloutCause.ROLLOUT_CAUSE_NO_NODE)
+
+
+def _note_gate(rollout: Rollout, service: Service, unplaced_command: Task | None) -> None:
     steps, gate = service.spec.canary.steps, service.gate
     rollout.message = service.update_status.message
     is_counting = gate.stage == Gate.STAGE_CANARY and gate.step < len(steps) and gate.HasField("counted_since")
-    if gate.stage == Gate.STAGE_WAITING:
+    if unplaced_command is not None:
+        why = unplaced_command.status.error or unplaced_command.status.message
+        _block(rollout, RolloutCause.ROLLOUT_CAUSE_NO_NODE, f"{COMMAND_WAITS}: {why}")
+    elif gate.stage == Gate.STAGE_WAITING:
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_DEPENDENCY, rollout.message)
     elif is_counting and not steps[gate.step].duration.ToNanoseconds():
         _block(rollout, RolloutCause.ROLLOUT_CAUSE_NEEDS_PROMOTION, rollout.message)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from flota.model.task_states import is_terminal, is_wanted
+from flota.model.task_states import is_release, is_terminal, is_wanted
 from flota.specs.incremental import Steps, at_once, select
 from flota.specs.rollout import status, updates
-from flota.specs.rollout.lifecycle import awaits_ports
+from flota.specs.rollout.lifecycle import awaits_ports, is_unschedulable
 from flota.specs.rollout.port_hints import port_hint
 from flota.specs.rollout.slots import Goal as Goal
 from flota.specs.rollout.slots import (
@@ -204,6 +204,8 @@ class Convergence:
         if self.rollout.cause == RolloutCause.ROLLOUT_CAUSE_AVAILABILITY and len(self._survey.slots) > progress.wanted:
             # The message of a blocked scale-down names the task that is not ready, and the way on.
             return f"{text}, {self.rollout.message}"
+        if status.awaits_node_for_command(self.rollout):
+            return self.rollout.message
         for line in map(self._line, sorted(self._survey.slots, key=_order)):
             if line.tenths < _STEPS[TaskState.TASK_STATE_RUNNING]:
                 note = f": {line.note}" if line.note else ""
@@ -245,6 +247,8 @@ class Convergence:
     def placement_advice(self) -> list[str]:
         """Return a hint if a task finds no node: what it asks for, and the command that explains each node."""
         unplaced = (slot.task for slot in self._survey.slots if slot.cause == RolloutCause.ROLLOUT_CAUSE_NO_NODE)
+        if status.awaits_node_for_command(self.rollout):
+            unplaced = (task for task in self.tasks.values() if is_release(task) and is_unschedulable(task))
         task = next(unplaced, None)
         return [] if task is None else [about_placement(self.service, task)]
 

@@ -112,13 +112,15 @@ class Stability:
                 raise failure_of(self._services[id], self.progress[id])
         left = self._unfinished()
         if left and self._stall_timeout is not None and self._now >= self._deadline():
-            reasons = "; ".join(
-                f"service {self._name(id)}: {self._services[id].standing(self.progress[id])}" for id in left
-            )
-            since = format_duration(round(self._stall_timeout * NANO))
-            advice = [line for id in left for line in self._services[id].placement_advice()]
-            raise Stuck(f"timed out after {since} without progress: {reasons}", advice=advice)
+            raise self.timed_out(left)
         return not left and not any(map(self._seconds_left, self._awaited))
+
+    def timed_out(self, ids: Sequence[str]) -> Stuck:
+        """Build the error for a wait that has timed out because of these services."""
+        reasons = "; ".join(f"service {self._name(id)}: {self._services[id].standing(self.progress[id])}" for id in ids)
+        since = format_duration(round((self._stall_timeout or 0.0) * NANO))
+        advice = [line for id in ids for line in self._services[id].placement_advice()]
+        return Stuck(f"timed out after {since} without progress: {reasons}", advice=advice)
 
     def to_confirm(self) -> list[str]:
         """The tasks that their nodes have to confirm as running before the wait reports success."""
@@ -136,9 +138,10 @@ class Stability:
         return self._services[id].seconds_left(self._now) if self.progress[id].converged else 0.0
 
     def _deadline(self) -> float:
-        services = [self._services[id].service for id in self._unfinished()]
-        # A release command and a canary have deadlines of their own.
-        is_at_gate = any(service.gate.stage and status.is_updating(service) for service in services)
+        services = [self._services[id] for id in self._unfinished()]
+        # A release command that has a node, and a canary, have deadlines of their own.
+        placed = (each.service for each in services if not status.awaits_node_for_command(each.rollout))
+        is_at_gate = any(service.gate.stage and status.is_updating(service) for service in placed)
         if self._stall_timeout is None or is_at_gate or not services:
             return math.inf
         return self.stalled_since + self._stall_timeout

@@ -333,6 +333,9 @@ class Runner:
             reason = observation.reason + self._not_deployed(seen, observation.service_id)
             observation = observation._replace(reason=reason)
         stored = self._store.stack_runs.get(self._id) or seen
+        if notes := [text for text in observation.notes if all(text != event.text for event in stored.events)]:
+            events = [StackEvent(text=text) for text in notes]
+            await self._commit(seen, lambda tx, op, run: run.events.extend(events), advance=0)
         state = next_state(stored.release.state, observation.event)
         has_changed = (state, observation.reason) != (stored.release.state, stored.release.reason)
         if state is not None and (has_changed or release.is_advice_outdated(self._store, stored)):

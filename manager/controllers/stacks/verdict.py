@@ -1,6 +1,6 @@
 """Evaluates the rollouts that a release is waiting for, and derives the next event for its state machine. Pure."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -13,6 +13,7 @@ from flota.model.command_lines import shell_words
 from flota.model.task_states import is_release, is_replica
 from flota.specs.incremental import Steps
 from flota.specs.rollout import updates
+from flota.specs.rollout.status import awaits_node_for_command
 from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.services.stability import Stability, Stuck, failure_of
@@ -53,6 +54,8 @@ class Observation(NamedTuple):
     # The service that blocks the wait by crashing or stalling, and the task that crashed last.
     service_id: str = ""
     task_id: str = ""
+    # Lines for the run's log, each of which is added once.
+    notes: Sequence[str] = ()
 
 
 class Failure(Stuck):
@@ -113,6 +116,11 @@ class Judge:
         if now >= self.stability.stalled_since + STUCK_TIMEOUT and not self.stability.counting_down:
             return Observation(Event.NO_PROGRESS, service_id=self._worst())
         return Observation(Event.PROGRESS)
+
+    def unplaced_commands(self) -> list[str]:
+        """Describe the awaited release commands that find no node. No client displays the tasks of a wait for gates."""
+        waiting = (each for id in self._wait.gates if awaits_node_for_command((each := self._services[id]).rollout))
+        return [f"{each.service.spec.annotations.name}: {each.rollout.message}" for each in waiting]
 
     def _check_member(self, member: Release.Member, *, is_held: bool) -> None:
         convergence, progress = self._services[member.id], self.stability.progress[member.id]
@@ -178,8 +186,11 @@ class Judge:
     def _check_gates(self, now: float) -> None:
         """Raises Failure if a wait for gates has timed out; `Stability` times the other waits."""
         for id in self._wait.gates if self._timeout and now >= self.stability.stalled_since + self._timeout else ():
-            service = self._services[id].service
-            # Once a service's update has begun, its gate enforces its own deadlines.
+            convergence = self._services[id]
+            service = convergence.service
+            if awaits_node_for_command(convergence.rollout):
+                raise Failure(self.stability.timed_out([id]), id)
+            # Once a service's update has begun, its gate enforces its other deadlines.
             if not self._has_passed(id) and not updates.is_under_way(service):
                 raise Failure(Stuck(f"service {service.spec.annotations.name} waits for {service.waits_for}"), id)
 

@@ -80,7 +80,7 @@ async def until_over(
                     # The orchestrator may not have stored a rollout yet.
                     convergence.stored = store.rollouts.get(id) or await _evaluate(store, convergence, clock.now())
                 if (seen := await result_of(judge.check(clock.now()))) is not None:
-                    await report(seen)
+                    await report(seen._replace(notes=judge.unplaced_commands()))
                     await asyncio.sleep(_REST + _REST_PER_TASK * sum(len(each.tasks) for each in services.values()))
                     with suppress(TimeoutError):
                         async with asyncio.timeout(judge.next_check(clock.now())):

@@ -25,7 +25,8 @@ from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.model.task_states import RELEASE_SLOT, is_terminal
-from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned
+from flota.specs.rollout.lifecycle import is_desired_to_run, is_unschedulable, was_assigned
+from flota.specs.rollout.status import COMMAND_WAITS
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service
 from flota.specs.volumes.writers import lasting_volumes
@@ -33,6 +34,7 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig
 
 TIMEOUT = 300.0
+_RUNS = "the release command runs"
 _COMPLETE = TaskState.TASK_STATE_COMPLETE
 
 
@@ -47,8 +49,12 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     if task is not None and task.status.state == _COMPLETE:
         return gate_status.at_step(service, 0, "the release command succeeded", world.now)
     if task is not None:
-        fault = fault_of(service, task, world, decision)
-        return fail(service, f"the release command {fault}", task.id, world) if fault else service
+        if fault := fault_of(service, task, world, decision):
+            return fail(service, f"the release command {fault}", task.id, world)
+        if is_unschedulable(task):
+            return gate_status.telling(service, COMMAND_WAITS, world.now)
+        has_waited = service.update_status.message == COMMAND_WAITS and was_assigned(task)
+        return gate_status.telling(service, _RUNS, world.now) if has_waited else service
     if not has_release_task(service.spec):
         return gate_status.at_step(service, 0, "the release command was removed", world.now)
     if update_status.is_paused(service):
@@ -60,7 +66,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
             return fail(service, f"the previous release command has not ended within {duration(limit)}", "", world)
         return service
     decision.groups.append(Group(service.id, create=[new_task(service, world)]))
-    return gate_status.telling(service, "the release command runs", world.now)
+    return gate_status.telling(service, _RUNS, world.now)
 
 
 def is_slot_free(service: Service, world: World) -> bool:

@@ -59,6 +59,8 @@ class Batch:
         self._fall_back_to_stop_first()
         if excluded and len(excluded) == len(to_do):
             self._stop_excluded(excluded)
+        if all(slot.key in self._progress.stranded for slot in to_do) and not self._progress.awaits_new_tasks():
+            self._stop_stranded(to_do)
 
     def _advance_slot(self, slot: Slot) -> None:
         if slot.key not in self._resting:
@@ -155,6 +157,14 @@ class Batch:
         for slot, new_task in self._lacking_resources:
             writes = replacement.fall_back_to_stop_first(self._service, slot, new_task, self._world)
             self._stop_old_task(slot, new_task, writes)
+
+    def _stop_stranded(self, slots: list[Slot]) -> None:
+        """Stop the old version on drained nodes, once all other slots have proven the new one."""
+        why = "it is outdated, its node is drained, and no other node can take its slot"
+        for slot in slots:
+            new_task = up_to_date_task(self._service, slot, self._world)
+            if slot.key in self._resting and new_task is not None and self._take_turn(slot):
+                self._decision.groups += replacement.hand_over(new_task, slot.others(new_task), self._world, why)
 
     def _stop_excluded(self, excluded: dict[Key, Slot]) -> None:
         """Stop a global service's tasks on the nodes that its new constraints exclude.

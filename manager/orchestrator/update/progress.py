@@ -2,7 +2,7 @@
 
 A slot is busy until its new task runs or fails, and then for the configured delay. No further slot starts until the
 first batch has been ready for the monitor time. A slot whose new task is unschedulable is skipped, unless the update
-stopped its old task or no other slot can test the version.
+stopped its old task or no other slot can test the version. So is one whose old task waits to leave a drained node.
 """
 
 from dataclasses import replace
@@ -13,7 +13,7 @@ from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.supervision import replacement
 from flota.manager.orchestrator.update import quorum
 from flota.manager.orchestrator.update.prefetch import Prefetch
-from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, is_skippable, judge, usual_run
+from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, is_skippable, is_stranded, judge, usual_run
 from flota.model.task_states import is_wanted
 from flota.specs.rollout.lifecycle import is_started_and_healthy, is_unschedulable
 from flota.specs.rollout.monitoring import ran_since
@@ -39,7 +39,8 @@ class Progress:
         self.plan = replace(UpdatePlan.of(service), usual_run=usual_run(service, tasks))
         self.prefetch = Prefetch(service, self.plan, world)
         judged = list(judge(service, live, self.plan, world, decision))
-        self.skipped = self._skipped_slots(judged)
+        self.stranded = self._stranded_slots(judged)
+        self.skipped = self._skipped_slots(judged) | self.stranded
         self.verdicts = {slot.key: verdict for slot, verdict in judged if slot.key not in self.skipped}
         self.failures = [verdict for verdict in self.verdicts.values() if verdict.is_bad]
         self.busy = {slot.key for slot in live if self._is_busy(slot)}
@@ -97,6 +98,16 @@ class Progress:
         skippable = {slot.key for slot, verdict in judged if is_skippable(slot, verdict, self.world)}
         can_others_test = len(skippable) < len(judged) or any(slot.key not in skippable for slot in self.dirty)
         return skippable if can_others_test else set()
+
+    def _stranded_slots(self, judged: list[tuple[Slot, Verdict]]) -> set[Key]:
+        """Return the slots that wait on a drained node, provided that other slots can test the version and serve."""
+        stranded = {slot.key for slot, verdict in judged if is_stranded(slot, verdict, self.world)}
+        if not stranded:
+            return stranded
+        useless = {slot.key for slot, one in judged if one.is_bad or is_skippable(slot, one, self.world)} | stranded
+        starting = {slot.key for slot, verdict in judged if verdict.outcome is Outcome.STARTING}
+        others = (slot for slot in self.live if slot.key not in useless)
+        return stranded if any(slot.has_healthy_task or slot.key in starting for slot in others) else set()
 
     def _is_busy(self, slot: Slot) -> bool:
         """Whether the slot counts against parallelism."""

@@ -17,7 +17,7 @@ from functools import cache
 from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
 from flota.manager.homes.placement import maintenance
-from flota.manager.homes.placement.homes import homes_of
+from flota.manager.homes.placement.homes import bindings, homes_of
 from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
@@ -264,6 +264,16 @@ def is_skippable(slot: Slot, verdict: Verdict, world: World) -> bool:
     task = verdict.task
     is_unplaced = verdict.outcome in (Outcome.STARTING, Outcome.LATE) and slot.live == [task] and is_unschedulable(task)
     return is_unplaced and not _has_lost_task(slot, task, world)
+
+
+def is_stranded(slot: Slot, verdict: Verdict, world: World) -> bool:
+    """Whether the slot's new task finds no node, while its old task runs on only because a drain cannot move it."""
+    task, others = verdict.task, slot.others(verdict.task)
+    if verdict.outcome not in (Outcome.STARTING, Outcome.LATE) or not is_unschedulable(task) or task.room_after:
+        return False
+    return bool(others) and all(
+        must_leave(world.node(old.node_id)) and not bindings(old, world.tables) for old in others
+    )
 
 
 def _has_lost_task(slot: Slot, task: Task, world: World) -> bool:

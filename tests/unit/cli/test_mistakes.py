@@ -146,6 +146,7 @@ def test_options_refuse_a_file_that_is_too_large(swarm: Daemon, flota: Flota, mo
 def test_errors_of_exec_get_a_next_step() -> None:
     stopped = error_line("service web has no running task: it is failed", Reason.NO_RUNNING_TASK, {"name": "web"})
     for error, step in (
+        ("executable file `sh` not found in $PATH: No such file or directory", "directory. The image has no shell"),
         ("executable file `bash` not found in $PATH: No such file or directory", "flota debug --image"),
         (stopped, "flota service ps web"),
         (error_line("user ben may change only the stack shop", Reason.OTHER_STACK, {}), "Ask an admin"),
