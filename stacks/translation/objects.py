@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from flota.model.networks.network_options import MTU_OPTION
 from flota.model.text_files import warning_of_mark
@@ -16,7 +16,6 @@ from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.fields import GENERATE
-from flota.stacks.model import Stack
 from flota.stacks.translation.names import labels, object_name
 from flota.stacks.translation.spec_errors import FILE, NETWORK, refusing
 from flota.stacks.versions import GENERATED
@@ -103,16 +102,16 @@ def secret_spec(
     return spec
 
 
-def use_sources(stack: Stack, project: Project) -> None:
+def use_sources(stack: str, secrets: Iterable[SecretSpec], project: Project) -> None:
     """Give each generated secret its source's content, if it has one. Raises ComposeError.
 
     A take-over needs this, because the data that it copies knows the password that Docker Compose has read.
     """
-    tree, specs = project.tree, {spec.annotations.name: spec for spec in stack.secrets}
+    tree, specs = project.tree, {spec.annotations.name: spec for spec in secrets}
     for key, entry in tree.get("secrets", {}).items():
         if GENERATE in entry and any(source in entry for source in _SOURCES):
             location = SourceLocation(tree.place, ()).of(tree, "secrets").of(tree["secrets"], key)
-            spec = specs[object_name(stack.name, key, entry, location)]
+            spec = specs[object_name(stack, key, entry, location)]
             spec.ClearField("generate_length")
             spec.data = data_of(entry, location, project.environment)
             _check("secret", spec, entry, location)

@@ -155,7 +155,7 @@ def load_stack(
         else:
             stack = translate(project, check_stack_name(own), building=building, preview=preview)
         if taking_over:
-            use_sources(stack, project)
+            use_sources(stack.name, stack.secrets, project)
         # Do not store text from a pipe as the source: it may be decrypted, or have its variables substituted.
         if not (preview or shipping) and all(path != "-" and os.path.isfile(path) for path in paths):
             stack.source = source_of(sources, project_folder(paths[0]), profiles, project, stack)

@@ -61,14 +61,14 @@ def test_a_source_beside_x_generate_is_not_read(source):
 def test_a_take_over_stores_the_source_of_a_generated_secret_unless_the_secret_exists():
     text = file("x-generate: true, content: a")
     made = stack(text)
-    use_sources(made, project(text))
+    use_sources(made.name, made.secrets, project(text))
     [secret] = [one.secret for one in deploy_changes(plan(made, StackState()), made) if one.kind == "secret"]
     assert (secret.generate_length, secret.data, GENERATED in secret.annotations.labels) == (0, b"a", True)
     assert plan(stack(text), state_after(made)).changes == []
     assert plan(made, state_after(stack(GENERATING))).changes == []
     missing = file("x-generate: true, environment: UNSET")
     with pytest.raises(ComposeError, match="UNSET is not set"):
-        use_sources(stack(missing), project(missing))
+        use_sources(made.name, stack(missing).secrets, project(missing))
 
 
 def test_a_variable_may_refer_only_to_the_services_own_secrets():
