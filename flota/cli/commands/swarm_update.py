@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
 @with_session
 async def update(session: Session, /, **flags: Any) -> None:
     """Change the swarm's configuration."""
-    from flota.cli.service.scalars import apply_settings, read_settings
+    from flota.cli.service.scalars import apply_settings, read_flag, read_settings
     from flota.v1.control_pb2 import GetClusterRequest, GetUnlockKeyRequest, UpdateClusterRequest
     from flota.v1.types_pb2 import NodeTunnels
 
@@ -59,7 +60,8 @@ async def update(session: Session, /, **flags: Any) -> None:
         _check_features(cluster, values)
         apply_settings(cluster.spec, values)
         request = UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec, subnets=subnets)
-        request.enforce_firewall.extend(one for text in flags["enforce_firewall"] for one in _exempt(cluster, text))
+        for text in flags["enforce_firewall"]:
+            request.enforce_firewall.extend(read_flag("enforce-firewall", partial(_exempt, cluster), text))
         return (await session.control.UpdateCluster(request)).cluster, cluster.renumbering.number
 
     updated, before = await retry_on_conflict(once)
@@ -77,7 +79,7 @@ async def update(session: Session, /, **flags: Any) -> None:
 
 
 def _exempt(cluster: Cluster, text: str) -> list[FirewallExemptions.Ports]:
-    """Return the ports that a value of --enforce-firewall names. Raises BadFlag, CommandFailed, SpecError."""
+    """Return the ports that a value of --enforce-firewall names. Raises BadFlag, BadValue, CommandFailed."""
     from flota.specs.networks.firewall_exemptions import Ports, exempt_owners
     from flota.specs.syntax.ports import port_number, protocol_of
 

@@ -15,7 +15,8 @@ ALL = [(80, 80), (8080, 8084)]
         ("all", [], ""),
         ("80/udp", ALL, "port 80/udp has no exception"),
         ("8084-8080", ALL, "the range ends before it begins"),
-        ("http", ALL, "is not a port"),
+        ("http", ALL, "flota: invalid --enforce-firewall"),
+        ("80/icmp", ALL, "flota: invalid --enforce-firewall"),
     ],
 )
 def test_an_exception_ends_for_exactly_the_named_ports(swarm, flota, value, left, error):
