@@ -8,63 +8,44 @@ import re
 import secrets
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
-from flota.stacks.compose.interpolation import variables_in
+from flota.stacks.compose.interpolation import PLACEHOLDER, variables_in
 from flota.stacks.compose.tree import Items, Map, map_of
 from flota.stacks.model import Stack
 
 # A label, because a service that extends a marked one inherits it.
 _MARK = "flota-reached-by-variables"
-# Not `$${NAME:+text}`, which is for the container's shell.
-_ALTERNATIVE = re.compile(r"(?<![^$\\]\$)\$\{(\w+):?\+")
 # The forms that dotenv.py reads.
 _ASSIGNMENT = re.compile(r"^[^\S\n]*(?:export[ \t]+)?(\w+)[ \t]*[=:](.*)", re.MULTILINE)
 
 
-class VariableUses:
-    """How the files of a commit use variables."""
-
-    def __init__(self, texts: Collection[str]) -> None:
-        # The variables that are only asked whether they are set.
-        self._conditions = {name for text in texts for name in _ALTERNATIVE.findall(text)}
-        # For each variable, those that env files build from it.
-        self._built_from: dict[str, set[str]] = {}
-        for text in texts:
-            for name, value in _ASSIGNMENT.findall(text):
-                for source in variables_in(value):
-                    self._built_from.setdefault(source, set()).add(name)
-
-    def derived_from(self, names: Iterable[str]) -> set[str]:
-        """Return these variables, and all that are built from them."""
-        found = set(names)
-        pending = list(found)
-        while pending:
-            added = self._built_from.get(pending.pop(), set()) - found
-            found |= added
-            pending += added
-        return found
-
-    def placeholders(self, values: Mapping[str, str]) -> dict[str, str]:
-        """Return a placeholder for each value. It is random, because a value that equals it would seem to do nothing.
-
-        `${NAME:+text}` would give the same text for a placeholder as for her value, so such a variable stays unset.
-        """
-        word = f"unset{secrets.token_hex(8)}"
-        return {
-            name: f"/{word}" if value.startswith("/") else word
-            for name, value in values.items()
-            if self._conditions.isdisjoint(self.derived_from([name]))
-        }
+def placeholders(values: Mapping[str, str]) -> dict[str, str]:
+    """Return a placeholder for each value. It is random, because a value that equals it would seem to do nothing."""
+    word = f"{PLACEHOLDER}{secrets.token_hex(8)}"
+    return {name: f"/{word}" if value.startswith("/") else word for name, value in values.items()}
 
 
-def marking(variables: Collection[str], unset: Collection[str]) -> Callable[[Map], None]:
-    """Return a hook that marks each service that uses one of `variables`, and removes the keys that use them.
+def derived_from(names: Iterable[str], texts: Iterable[str]) -> set[str]:
+    """Return these variables, and those that env files build from them. If one is missed, the whole commit is hers."""
+    built_from: dict[str, set[str]] = {}
+    for text in texts:
+        for name, value in _ASSIGNMENT.findall(text):
+            for source in variables_in(value):
+                built_from.setdefault(source, set()).add(name)
+    found = set(names)
+    pending = list(found)
+    while pending:
+        added = built_from.get(pending.pop(), set()) - found
+        found |= added
+        pending += added
+    return found
 
-    A placeholder is valid in the environment, so only the variables that stay `unset` count there.
-    """
+
+def marking(variables: Collection[str]) -> Callable[[Map], None]:
+    """Return a hook that marks each service that uses one of `variables`, and removes the keys that use them."""
 
     def is_reached(key: str, value: object) -> bool:
-        names = unset if key == "environment" else variables
-        return any(not variables_in(text).isdisjoint(names) for text in _texts(value))
+        # A placeholder is valid in the environment.
+        return key != "environment" and any(not variables_in(text).isdisjoint(variables) for text in _texts(value))
 
     def mark(tree: Map) -> None:
         services = tree.get("services")

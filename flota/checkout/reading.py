@@ -14,7 +14,7 @@ from flota.checkout.builds import COMMIT, build_all, supplied_builds
 from flota.checkout.exposed_values import exposed_values
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
-from flota.checkout.reached_services import VariableUses, marking, remove_marked
+from flota.checkout.reached_services import derived_from, marking, placeholders, remove_marked
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
 from flota.client.session import Session
@@ -141,11 +141,9 @@ def _load_accepted(request: ReadCommitRequest, checkout: Checkout, output: Build
     except GitError:
         return None
     new = {name: value for name, value in _variables(request, output, {}).items() if name not in accepted}
-    uses = VariableUses(texts)
-    placeholders = uses.placeholders(new)
-    for prepare in (None, marking(uses.derived_from(new), uses.derived_from(new.keys() - placeholders))):
+    for prepare in (None, marking(derived_from(new, texts))):
         with suppress(ComposeError, ClientError, GitError):
-            stack = _load(earlier, checkout, output, ReadCommitResponse(), placeholders, prepare)
+            stack = _load(earlier, checkout, output, ReadCommitResponse(), placeholders(new), prepare)
             remove_marked(stack)
             return stack
     return None

@@ -20,6 +20,8 @@ from flota.stacks.compose.limits import SIGNS, TEXT, spend
 from flota.stacks.compose.tree import Items, Map, Place, SourceLocation, key_path
 from flota.stacks.compose.value_warnings import note
 
+# Begins a value that stands for an unknown one. Whether that is set is unknown too, so ${NAME:+text} passes it on.
+PLACEHOLDER = "flotaplaceholder"
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _OPERATOR = re.compile(r":?[-?+]")
 _MAX_DEPTH = 40
@@ -157,6 +159,8 @@ class Variables:
         value = self.values.get(name[0])
         is_set = bool(value) if operator[0].startswith(":") else value is not None
         match operator[0][-1]:
+            case "+" if value and PLACEHOLDER in value:
+                return value
             case "+":
                 return self._expand(word, depth + 1) if is_set else ""
             case "-" if not is_set and _HASH.search(word) and "${" not in word:

@@ -193,16 +193,12 @@ def test_a_large_file_need_not_fit_into_memory(read, tmp_path, monkeypatch):
     assert (tmp_path / "folder/files/large").stat().st_size == 48 << 20
 
 
-@pytest.mark.parametrize(
-    ("use", "untouched"),
-    [("$${PW:+yes}", {"shop_proxy", "shop_web"}), ("${PW:+yes}", {"shop_proxy"})],
-    ids=["for the shell", "for Compose"],
-)
-def test_an_alternative_of_a_required_password_does_not_reach_other_services(read, use, untouched):
+@pytest.mark.parametrize("use", ["$${PW:+yes}", "${PW:+yes}"], ids=["for the shell", "for Compose"])
+def test_an_alternative_of_a_required_password_in_the_environment_is_no_effect(read, use):
     main = "include: [web.yml]\nservices: {proxy: {image: busybox}}"
     files = {"compose.yml": main, "web.yml": WEB % f"environment: {{PW: '${{PW:?}}', AUTH: '{use}'}}"}
     answer = read(files, secret=b"PW=a", accepted=b"")
-    assert {name for name, effect in answer.effects.services.items() if not effect.paths} == untouched
+    assert {name for name, effect in answer.effects.services.items() if not effect.paths} == {"shop_proxy", "shop_web"}
 
 
 def test_the_effects_of_an_operators_variables_leave_out_values_of_the_environment(read):
@@ -225,8 +221,18 @@ def test_an_operators_required_port_reaches_only_its_service(read, files):
 ASSIGNMENTS = ["D=$DIR", "D = $DIR", "D: $DIR", "  D=$DIR", "export  D=$DIR", "\ufeffD=$DIR"]
 
 
-@pytest.mark.parametrize("dotenv", ["M=${DIR:+/etc:}", *(line + "\nM=${D:+/etc:}" for line in ASSIGNMENTS)])
-def test_a_placeholder_does_not_hide_the_effect_of_an_alternative(read, dotenv):
-    files = {"compose.yml": WEB % "environment: {A: '${WORD:?}'}, volumes: ['${M}/srv']", ".env": dotenv}
+@pytest.mark.parametrize(
+    ("dotenv", "prefix"),
+    [
+        ("M=${DIR:+/etc:}", "${M}"),
+        *((line + "\nM=${D:+/etc:}", "${M}") for line in ASSIGNMENTS),
+        ('D="${NONE:+\n}${DIR}"', "${D:+/etc:}"),
+        ("", "${DIR\\\n  :+/etc:}"),
+        ("", "\\x24{DIR:+/etc:}"),
+    ],
+)
+def test_a_placeholder_does_not_hide_the_effect_of_an_alternative(read, dotenv, prefix):
+    files = {"compose.yml": WEB % f"environment: {{A: '${{WORD:?}}'}}, volumes: [\"{prefix}/srv\"]", ".env": dotenv}
     answer = read(files, secret=b"WORD=a\nDIR=a", accepted=b"")
-    assert any("mounts" in path for path in answer.effects.services["shop_web"].paths)
+    # A service without an entry is judged as wholly hers.
+    assert (answer.error, "shop_web" in answer.effects.services) == ("", False)
