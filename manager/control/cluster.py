@@ -15,6 +15,7 @@ from flota.manager.operations.dashboard import admit_dashboard
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_cluster_spec
 from flota.manager.operations.signatures import check_required
+from flota.manager.operations.spec_limits import check_log_patterns
 from flota.manager.operations.subnets import change_subnets
 from flota.manager.operations.tunnels import check_tunnels
 from flota.manager.store import Transaction
@@ -77,6 +78,7 @@ class ClusterCalls(ControlBase):
                 name = request.spec.annotations.name
                 if name and name != stored.spec.annotations.name:
                     raise Unsupported(f"the cluster cannot be renamed to {name!r}")
+                check_log_patterns(request.spec.default_log_driver, [stored.spec.default_log_driver])
                 for feature in features.used_by(request.spec, stored.spec):
                     tx.check_feature(feature)
                 check_required(request.spec)

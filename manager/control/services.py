@@ -236,6 +236,7 @@ def update_as_requested(
         request.as_given,
         explicit_monitors=request.explicit_monitors,
         is_clients_deploy=is_deploy,
+        deployed=request.deployed_services,
     )
 
 

@@ -17,7 +17,7 @@ from flota.manager.access.volume_rights import label_new_volumes
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
 from flota.manager.homes.placement import shared_volumes
-from flota.manager.homes.placement.lost_writers import waiting_for
+from flota.manager.homes.placement.lost_writers import note_declared
 from flota.manager.operations import gate_status, runs, update_status
 from flota.manager.operations.admission import check_enforceable, check_known_to_all, check_ports_free
 from flota.manager.operations.backup_targets import require_targets
@@ -45,7 +45,12 @@ from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
 from flota.manager.operations.slice_meaning import record_slice_meaning
-from flota.manager.operations.spec_limits import check_size, check_templates_and_patterns, record_template_limits
+from flota.manager.operations.spec_limits import (
+    check_size,
+    check_templates_and_patterns,
+    record_template_limits,
+    restore_template_limits,
+)
 from flota.manager.operations.volumes import check_volume_options
 from flota.manager.store import Transaction, tasks_of
 from flota.model import features
@@ -73,7 +78,6 @@ from flota.specs.services.service_tasks import (
     is_job,
     is_outdated,
     is_scheduled,
-    undoes_scaling,
 )
 from flota.specs.volumes.writers import data_binds
 from flota.stacks import lost_writers
@@ -131,7 +135,9 @@ def create_service(
     service.takes_additions = True
     _note_release_command(service, asked if goes_back else ServiceSpec())
     _complete(tx, op, service.spec, None)
-    if not goes_back:
+    if goes_back:
+        restore_template_limits(tx, service)
+    else:
         check_templates_and_patterns(tx, service.spec, None)
         record_template_limits(tx, service, None)
     _admit(tx, op, service, None)
@@ -144,9 +150,10 @@ def create_service(
         del service.shared_volumes[:]
     if deployed:
         others = lost_writers.undeclared(tx.services.by("stack", stack_of(service.spec.annotations)), deployed)
-        if not awaits_former_writer and (why := lost_writers.refusal_of_copy(service, others)):
+        can_wait = features.supports(tx.cluster, features.KEPT_DATA)
+        if not (awaits_former_writer and can_wait) and (why := lost_writers.refusal_of_copy(service, others)):
             raise FailedPrecondition(why, reason=Reason.FORMER_WRITER)
-        if features.supports(tx.cluster, features.KEPT_DATA):
+        if can_wait:
             service.undeclared_writers.extend(one.id for one in others if lost_writers.common_storage(service, one))
     if replaces_docker and service.spec.stopped:
         ports = ingress_ports(service.spec.endpoint.ports)
@@ -202,6 +209,7 @@ def update_service(
     origin: Origin = Origin.REQUEST,
     explicit_monitors: Collection[str] = (),
     is_clients_deploy: bool = False,
+    deployed: Collection[str] = (),
 ) -> Service:
     """Update a service's spec. Any update runs a failed job again.
 
@@ -209,6 +217,7 @@ def update_service(
 
     `as_given` is the spec as a Docker API client sent it. Docker shows even a no-op update, so a no-op with `as_given`
     is stored, but keeps the rollback target. `is_clients_deploy`: the client of a large stack sends it from its files.
+    `deployed`: as in `create_service`, for a deploy by any client.
 
     Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode), FailedPrecondition.
     """
@@ -223,7 +232,7 @@ def update_service(
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
     if is_deploy:
-        changed.declared_with[:] = waiting_for(stored, tx)
+        note_declared(changed, deployed, tx)
     runs_again = (
         is_job(changed)
         and not changed.spec.stopped
@@ -246,7 +255,8 @@ def update_service(
 
 
 def _has_same_notes(changed: Service, stored: Service) -> bool:
-    return changed.explicit_monitors == stored.explicit_monitors and changed.declared_with == stored.declared_with
+    notes = ("explicit_monitors", "declared_with", "undeclared_writers")
+    return all(getattr(changed, name) == getattr(stored, name) for name in notes)
 
 
 def _check_update(tx: Transaction, stored: Service, spec: ServiceSpec, version: Version | None, origin: Origin) -> None:
@@ -294,7 +304,7 @@ def _with_spec(
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
         goes_back = origin.is_stored or origin.is_rollback
-        if not goes_back and not undoes_scaling(stored, changed):
+        if not goes_back:
             check_files_kept(tx, stored, changed.spec)
         if is_another(stored.spec.task, changed.spec.task):
             changed.went_back = goes_back

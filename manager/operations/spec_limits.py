@@ -4,7 +4,9 @@ A spec that is stored already may exceed these limits. It can be changed in any 
 """
 
 from collections import Counter
+from collections.abc import Sequence
 
+from flota.manager.access.permissions import stack_of
 from flota.manager.store import Transaction
 from flota.model.error_texts import quoted, shortened
 from flota.rpc.errors import InvalidArgument
@@ -21,6 +23,7 @@ from flota.specs.services.task_templates import (
 )
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Driver
 
 _TEMPLATES = (
     (name_templates, NAME_STEPS, "hostname and mount sources"),
@@ -48,6 +51,14 @@ def record_template_limits(tx: Transaction, changed: Service, stored: Service | 
         changed.template_limits.CopyFrom(exempting(_stored_specs(tx, stored)))
 
 
+def restore_template_limits(tx: Transaction, service: Service) -> None:
+    """Limit the templates of a service that a rollback creates again, unless they may predate the limits."""
+    revisions = tx.stack_revisions.by("stack", stack_of(service.spec.annotations))
+    is_new = bool(revisions) and all(revision.limits_templates for revision in revisions)
+    if is_new and all(_is_within_limit(steps, of(service.spec.task), service.spec) for of, steps, _ in _TEMPLATES):
+        service.template_limits.SetInParent()
+
+
 def check_templates_and_patterns(tx: Transaction, spec: ServiceSpec, stored: Service | None) -> None:
     """Raise InvalidArgument if a task's templates take too many steps, or RE2 cannot match a pattern of its log."""
     known = _stored_specs(tx, stored)
@@ -61,9 +72,14 @@ def check_templates_and_patterns(tx: Transaction, spec: ServiceSpec, stored: Ser
                 f"the templates in the {where} of service {spec.annotations.name} take more than {steps:,} steps "
                 "for a task: use shorter loops and texts"
             )
+    check_log_patterns(spec.task.log_driver, [one.task.log_driver for one in known])
+
+
+def check_log_patterns(driver: Driver, known: Sequence[Driver]) -> None:
+    """Raise InvalidArgument if RE2 cannot match a new pattern. Nodes would take it for stored, and backtrack."""
     for option in ("env-regex", "labels-regex"):
-        text = spec.task.log_driver.options.get(option)
-        if text and all(one.task.log_driver.options.get(option) != text for one in known):
+        text = driver.options.get(option)
+        if text and all(one.options.get(option) != text for one in known):
             try:
                 Pattern(text)
             except ValueError as error:

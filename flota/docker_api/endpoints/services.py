@@ -155,7 +155,7 @@ async def update(call: Call) -> web.StreamResponse:
         warnings += await _stay_on_default_network(call, request.spec, stored.service)
         warnings += await rotations.resolve_external(call, request.spec, stored.service.spec)
         warnings += _take_login(call, request.spec)
-        stack_deploys.note_deployed(call, request.spec)
+        request.deployed_services[:] = stack_deploys.note_deployed(call, request.spec)
     with deploy_progress.writing(call, request.spec.annotations.name):
         if not request.rollback:
             await stack_deploys.check_external_volumes(call, given, request, stored.service.spec)

@@ -211,6 +211,6 @@ def reason(task: Task) -> str:
 
 
 def undoes_scaling(before: Service, after: Service) -> bool:
-    """Whether a deploy returns to the replicas that the last one left, and replaces no task. That is never refused."""
+    """Whether a deploy returns to the replicas that the last one left, and replaces no task."""
     is_return = 0 < before.scaled_from == after.spec.replicated.replicas and not after.scaled_from
     return is_return and not is_another(before.spec.task, after.spec.task)

@@ -56,7 +56,11 @@ def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) ->
     before = tx.services.get(change.object_id)
     try:
         service = write(
-            tx, op, change, lambda text: run.events.add(kind=StackEvent.KIND_WARNING, text=f"{what}: {text}")
+            tx,
+            op,
+            change,
+            lambda text: run.events.add(kind=StackEvent.KIND_WARNING, text=f"{what}: {text}"),
+            [one.name for one in run.deployed],
         )
     except Unproven as error:
         raise FailedPrecondition(f"{what}: {error}, which was not required when the deploy began") from None

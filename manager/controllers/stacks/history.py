@@ -13,6 +13,7 @@ from flota.manager.homes.placement.stack_volumes import is_record_needed
 from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
 from flota.model.stack_records import RECORD
+from flota.specs.services.task_templates import template_limits
 from flota.stacks.records import KEPT, SUPERSEDED, as_config, from_config, next_revision, short_outcome, summary_of
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config
@@ -82,6 +83,7 @@ def record(tx: Transaction, run: StackRun, revision: StoredRevision, new_id: str
         new = copy.deepcopy(revision)
         new.id = run.revision_id = new_id
         new.incomplete, run.owns_revision = incomplete, True
+        new.limits_templates = not any(template_limits(one).exempt for one in tx.services.by("stack", run.stack))
         tx.create(new)
         drop_oldest(tx, run.stack)
 

@@ -1,7 +1,7 @@
 """Applies one change of a plan through `operations/`. Used for both trial and real transactions."""
 
 import copy
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from flota.manager.controllers.stacks.first_host_access import drop_later_changes
 from flota.manager.controllers.stacks.members import spec_at
@@ -20,7 +20,11 @@ from flota.v1.stack_pb2 import StackChange
 
 
 def write(
-    tx: Transaction, op: Operation, change: StackChange, warn: Callable[[str], object] = lambda text: None
+    tx: Transaction,
+    op: Operation,
+    change: StackChange,
+    warn: Callable[[str], object] = lambda text: None,
+    deployed: Collection[str] = (),
 ) -> Service | None:
     """Apply the change, and return the service that it created or updated, if any. Errors propagate."""
     if change.action == REMOVE:
@@ -30,7 +34,7 @@ def write(
     updates = change.action == UPDATE
     match change.WhichOneof("content"):
         case "service" if updates:
-            return _update_service(tx, op, change, warn)
+            return _update_service(tx, op, change, warn, deployed)
         case "service":
             return services.create_service(
                 tx, op, change.service, goes_back=change.goes_back, has_passed=change.has_run
@@ -61,7 +65,9 @@ def add_proofs(changes: Iterable[StackChange], proofs: Proofs) -> None:
             change.proofs.add(image=image, keys=wanted.keys, pinned=pinned)
 
 
-def _update_service(tx: Transaction, op: Operation, change: StackChange, warn: Callable[[str], object]) -> Service:
+def _update_service(
+    tx: Transaction, op: Operation, change: StackChange, warn: Callable[[str], object], deployed: Collection[str]
+) -> Service:
     stored = tx.services.get(change.object_id)
     if stored is None:
         raise NotFound("it was removed during the deploy")
@@ -78,7 +84,7 @@ def _update_service(tx: Transaction, op: Operation, change: StackChange, warn: C
         warn(dropped)
     # Undoing a `service update --force` that came after the plan would restart the tasks once more.
     spec.task.force_update = stored.spec.task.force_update
-    return services.update_service(tx, op, stored.id, spec, origin=_origin_of(change))
+    return services.update_service(tx, op, stored.id, spec, origin=_origin_of(change), deployed=deployed)
 
 
 def _origin_of(change: StackChange) -> services.Origin:

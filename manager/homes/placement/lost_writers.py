@@ -1,19 +1,23 @@
 """Holds back a service that `docker stack deploy` has added beside a writer that its file may have lost. Pure."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from flota.manager.eligibility.demand import Binding
 from flota.manager.store import ReadTables
-from flota.specs.ownership import STACK
 from flota.stacks.lost_writers import common_storage, ways_out
 from flota.v1.objects_pb2 import Service, Task
 
 
-def waiting_for(service: Service, tables: ReadTables) -> list[str]:
-    """Return the ids of the services that were added beside this one while it seemed to be lost."""
-    stack = service.spec.annotations.labels.get(STACK) if service.spec.task.container.mounts else None
-    others = tables.services.by("stack", stack) if stack else ()
-    return sorted(other.id for other in others if service.id in other.undeclared_writers)
+def note_declared(service: Service, deployed: Collection[str], tables: ReadTables) -> None:
+    """End the waits between the service and the others that its deploy has, whichever of the two is sent last.
+
+    A file with only the former writer ends no wait, as that file has lost the waiting service.
+    """
+    for other in filter(None, map(tables.services.by_name, deployed if service.spec.task.container.mounts else ())):
+        if service.id in other.undeclared_writers and other.id not in service.declared_with:
+            service.declared_with.append(other.id)
+        if other.id in service.undeclared_writers:
+            service.undeclared_writers.remove(other.id)
 
 
 def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:

@@ -718,6 +718,7 @@ class UpdateServiceRequest(_message.Message):
     ROLLBACK_TO_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     EXPLICIT_MONITORS_FIELD_NUMBER: _builtins.int
+    DEPLOYED_SERVICES_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     rollback: Global___UpdateServiceRequest.Rollback.ValueType
     rollback_to: _builtins.int
@@ -732,6 +733,10 @@ class UpdateServiceRequest(_message.Message):
     def explicit_monitors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """"update" and "rollback", if the user has just given that monitor time. See Service.explicit_monitors."""
 
+    @_builtins.property
+    def deployed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """From a deploy: as in CreateServiceRequest."""
+
     def __init__(
         self,
         *,
@@ -742,10 +747,11 @@ class UpdateServiceRequest(_message.Message):
         rollback_to: _builtins.int = ...,
         as_given: _builtins.bytes = ...,
         explicit_monitors: _abc.Iterable[_builtins.str] | None = ...,
+        deployed_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "explicit_monitors", b"explicit_monitors", "rollback", b"rollback", "rollback_to", b"rollback_to", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "deployed_services", b"deployed_services", "explicit_monitors", b"explicit_monitors", "rollback", b"rollback", "rollback_to", b"rollback_to", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

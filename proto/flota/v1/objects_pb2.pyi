@@ -1579,7 +1579,7 @@ class Service(_message.Message):
 
     @_builtins.property
     def declared_with(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The ids of the services that have it in `undeclared_writers`, if a deploy has sent it since."""
+        """The ids of the services that have it in `undeclared_writers`, if one deploy has sent both since."""
 
     @_builtins.property
     def template_limits(self) -> Global___TemplateLimits:

@@ -738,6 +738,7 @@ class StoredRevision(_message.Message):
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
     UNPROVEN_SERVICES_FIELD_NUMBER: _builtins.int
+    LIMITS_TEMPLATES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack: _builtins.str
     number: _builtins.int
@@ -747,6 +748,8 @@ class StoredRevision(_message.Message):
     """The StackRevision, compressed with zlib."""
     incomplete: _builtins.bool
     """The deploy has not reached all services. The next revision replaces this one, so that no rollback returns to it."""
+    limits_templates: _builtins.bool
+    """No service of the stack had a template from a release before 0.11.0, which would have no limit of steps."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -771,10 +774,11 @@ class StoredRevision(_message.Message):
         incomplete: _builtins.bool = ...,
         compose: Global___StackSource | None = ...,
         unproven_services: _abc.Iterable[_builtins.str] | None = ...,
+        limits_templates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "content", b"content", "id", b"id", "incomplete", b"incomplete", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack", "unproven_services", b"unproven_services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "content", b"content", "id", b"id", "incomplete", b"incomplete", "limits_templates", b"limits_templates", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack", "unproven_services", b"unproven_services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,8 +11,10 @@ from aiohttp import ClientSession, UnixConnector, web
 from flota.docker_api.backend import Backend
 from flota.docker_api.endpoints.routes import ROUTES
 from flota.docker_api.server import application
+from flota.manager.homes.placement import lost_writers
 from flota.specs.ownership import SHARED, STACK
 from flota.stacks.model import Stack
+from flota.v1.objects_pb2 import Task
 from tests.unit.cli.conftest import Ran
 from tests.unit.cli.stacks import deploy, write
 
@@ -107,6 +109,20 @@ def test_a_renamed_writer_is_refused_once_and_then_waits(swarm, send, flota):
     assert swarm.cluster.service("shop_pg").spec.lost_after.duration.seconds == 60
 
 
+@CLIENTS
+def test_only_a_file_with_both_writers_ends_the_wait(swarm, send, docker, tmp_path):
+    def waits() -> bool:
+        return any(lost_writers.bindings(Task(service_id=swarm.cluster.service("shop_pg").id), swarm.cluster.store))
+
+    send(f"db: {WRITER}")
+    renamed = write(tmp_path, f"version: '3.8'\nservices: {{pg: {WRITER}}}\nvolumes: {{data: }}")
+    for status in (1, 0):
+        assert docker("stack", "deploy", "-c", str(renamed), "--resolve-image", "never", "shop").status == status
+    for name in ("db", "pg"):
+        assert (send(f"{name}: {WRITER}").status, waits()) == (0, True)
+    assert (send(f"db: {WRITER}, pg: {WRITER}").status, waits()) == (0, False)
+
+
 @pytest.mark.parametrize("client", ["docker"])
 @pytest.mark.parametrize("has_both", [False, True])
 def test_a_client_that_waits_for_its_services_shows_what_its_file_has_lost(swarm, send, tmp_path, has_both):
@@ -163,20 +179,19 @@ def test_a_port_stays_restricted_through_new_numbers_and_a_new_name(swarm, send,
 
 
 @CLIENTS
-def test_an_unchanged_file_undoes_a_scaling_despite_files(swarm, send, flota):
+def test_an_unchanged_file_undoes_a_scaling_unless_that_splits_files(swarm, send, flota):
     def replicas(count: int, more: str = "") -> Ran:
         return send(f"db: {{image: db, deploy: {{replicas: {count}}}, {more}}}")
 
     replicas(2)
     assert flota("service", "scale", "-d", "shop_db=1").status == 0
+    assert replicas(2).status == 0
+    assert flota("service", "scale", "-d", "shop_db=1").status == 0
     write_files(swarm, "shop_db")
-    for refused in (flota("service", "scale", "-d", "shop_db=2"), replicas(3), replicas(2, "command: other")):
+    for refused in (flota("service", "scale", "-d", "shop_db=2"), replicas(2)):
         assert "a second replica would lack" in refused.err
-    done = replicas(2)
-    assert (done.status, swarm.cluster.service("shop_db").spec.replicated.replicas) == (0, 2)
-    assert "VOLUME /data end with their task" in done.err
-    assert replicas(1).status == 0
-    assert "a second replica would lack" in replicas(2).err
+    assert swarm.cluster.service("shop_db").spec.replicated.replicas == 1
+    assert replicas(2, "volumes: [/data]").status == 0
 
 
 @pytest.mark.parametrize("client", ["docker"])

@@ -243,9 +243,10 @@ class _Executor:
         if change.action == planned.UPDATE:
             get = getattr(api, f"Get{kind.title()}Request")(**{f"{kind}_id": change.object_id})
             version = getattr(await getattr(control, f"Get{kind.title()}")(get), kind).meta.version.index
-        answer = await getattr(control, f"{_VERBS[change.action]}{kind.title()}")(
-            _request(change, version, self._is_deploy)
-        )
+        request = _request(change, version, self._is_deploy)
+        if (change.action, kind) == (planned.UPDATE, "service") and change.service.task.container.mounts:
+            request.deployed_services.extend(self._deployed)
+        answer = await getattr(control, f"{_VERBS[change.action]}{kind.title()}")(request)
         return not change.HasField("service") or answer.service.meta.version.index != version, answer
 
     async def _remove_quietly(self, kind: str, id: str) -> None:

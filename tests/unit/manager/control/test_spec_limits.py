@@ -7,7 +7,7 @@ from flota.manager.operations import services, spec_limits
 from flota.manager.operations.spec_limits import MAX_SPEC_BYTES
 from flota.rpc.errors import InvalidArgument
 from flota.specs.services.task_templates import example_task, expand
-from flota.v1.control_pb2 import RemoveServiceRequest, UpdateServiceRequest
+from flota.v1.control_pb2 import RemoveServiceRequest, UpdateClusterRequest, UpdateServiceRequest
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import Mount
 from tests.unit.manager.control.specs import create_service, image, refused, replicas, service_spec, update_service
@@ -107,6 +107,18 @@ async def test_only_a_stored_template_may_exceed_its_steps_through_a_label(clust
         service_id=service.id, version=service.meta.version, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS
     )
     assert sources_on_node((await cluster.control.UpdateService(back, None)).service) == ["data0"]
+
+
+async def test_a_new_pattern_of_the_default_log_driver_needs_the_syntax_of_re2(cluster):
+    async def set_pattern(text):
+        request = UpdateClusterRequest(spec=cluster.store.cluster.spec, version=cluster.store.cluster.meta.version)
+        request.spec.default_log_driver.name = "json-file"
+        request.spec.default_log_driver.options["env-regex"] = text
+        await cluster.control.UpdateCluster(request, None)
+
+    await set_pattern("^KEY")
+    with refused(InvalidArgument, "invalid env-regex …"):
+        await set_pattern("^(?!KEY)")
 
 
 async def test_the_tasks_of_the_largest_stored_spec_can_be_replaced(cluster):
