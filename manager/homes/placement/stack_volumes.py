@@ -20,7 +20,7 @@ from flota.v1.types_pb2 import Mount
 
 # By volume name, which may have templates: whether the volume is the stack's own, and not external.
 Mounts = dict[str, bool]
-_ANY_TEMPLATE = re.compile(r"({{.*?}})")
+_ANY_TEMPLATE = re.compile(r"({{[^{}]*}})")
 # The slot of a global service's task is its node's id.
 _SLOT = rf"(\d+|[a-z0-9]{{{ID_LENGTH}}})"
 
