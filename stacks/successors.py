@@ -1,6 +1,5 @@
 """Passes the entries that no file has named (see unnamed.py) to the service that takes another one's place. Pure."""
 
-import re
 from collections.abc import Iterable, Set
 from typing import NamedTuple
 
@@ -9,8 +8,6 @@ from flota.stacks import unnamed
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import EndpointSpec, PortConfig
-
-_TAG_AND_DIGEST = re.compile(r"(:[^/:@]+)?(@.*)?$")
 
 
 class Former(NamedTuple):
@@ -24,7 +21,12 @@ class Former(NamedTuple):
 def runs_same_program(one: ServiceSpec, other: ServiceSpec) -> bool:
     """Whether the services have the same command and image, in any version."""
     containers = one.task.container, other.task.container
-    return len({(_TAG_AND_DIGEST.sub("", each.image), *each.command, *each.args) for each in containers}) == 1
+    return len({(_repository(each.image), *each.command, *each.args) for each in containers}) == 1
+
+
+def _repository(image: str) -> tuple[str, str]:
+    folder, _, name = image.partition("@")[0].rpartition("/")
+    return folder, name.partition(":")[0]
 
 
 def vacated_ports(live: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
