@@ -42,7 +42,8 @@ def _of_ports(cluster: Cluster, service: Service, nodes: Sequence[Node]) -> Iter
         publishing = nodes if is_ingress else [one for one in nodes if placement_selects(spec, one)]
         closing = _closing(cluster, owner_of(spec), ports, publishing)
         for denied in (*closed(ports, publishing), *closing):
-            yield Finding(f"published {denied.closed_text}", remedy=denied.remedy, key="ports", code=PORT_CLOSED)
+            code = "" if denied.is_only_for_ipv6 else PORT_CLOSED
+            yield Finding(f"published {denied.closed_text}", remedy=denied.remedy, key="ports", code=code)
         for denied in () if ports.first.allow or closing else bypassing(ports, publishing):
             yield Finding(f"published {denied.bypass_text}", remedy="flota status says how to end that", key="ports")
         if not ports.published:

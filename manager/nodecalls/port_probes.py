@@ -65,7 +65,7 @@ def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:
     found += [(port, name, untried) for _, port, name, untried in ranked]
     ports = [CheckedPort(node_id=node.id, port=port, service=name, untried=why) for port, name, why in found]
     for one in ports:
-        if not one.untried and any(closed(tcp_port(one.port), [node])):
+        if not one.untried and any(not denied.is_only_for_ipv6 for denied in closed(tcp_port(one.port), [node])):
             one.untried = "its firewall denies it"
     for one in [one for one in ports if not one.untried][MAX_PORTS:]:
         one.untried = f"beyond the first {MAX_PORTS}"

@@ -1,4 +1,4 @@
-"""Finds the ports that a firewall's chain closes for any IPv4 client. Pure.
+"""Finds the ports that a firewall's chain closes for any client of one IP version. Pure.
 
 The rules of iptables and nftables are evaluated for all ports at once, for the first packet of a client that no rule
 names. A rule that might accept the packet counts as accepting it, so that unknown expressions cause no false warning.
@@ -111,7 +111,7 @@ def _option_matches(option: str, value: str, packet: Packet) -> bool | None:
         case "-m" | "--comment":
             return True
         case "-s" | "--src-range":
-            return None if "client" in packet and not value.startswith("127.") else False
+            return None if "client" in packet and not value.startswith(("127.", "::1/")) else False
         case "-p":
             return value == packet["l4proto"]
         case "-i" | "-o":
@@ -120,7 +120,7 @@ def _option_matches(option: str, value: str, packet: Packet) -> bool | None:
             return not {packet["state"], packet["status"]}.isdisjoint(value.lower().split(","))
         case "--dst-type":
             return ("UNICAST" if packet["oifname"] else "LOCAL") in value.split(",")
-        case "-d" if value.startswith(("127.", "224.", "239.")):
+        case "-d" if value.startswith(("127.", "224.", "239.", "::1/", "ff")):
             return False
     return None
 
@@ -160,9 +160,10 @@ def _nftables_rule(statements: Sequence[Json], packet: Packet, elements: Callabl
 def _matching_ports(match: Json, packet: Packet, elements: Callable[[str], list[Any]]) -> int | None:
     """Return the ports for which the packet matches an expression; None if that cannot be determined."""
     payload = match["left"].get("payload", {})
-    if payload.get("protocol", "th") not in ("ether", "ip", "th", packet["l4proto"]):
+    header, anywhere = ("ip", "0.0.0.0") if packet["nfproto"] == "ipv4" else ("ip6", "::")
+    if payload.get("protocol", "th") not in ("ether", header, "th", packet["l4proto"]):
         return 0
-    if payload.get("field") == "saddr" and match["right"] != {"prefix": {"addr": "0.0.0.0", "len": 0}}:
+    if payload.get("field") == "saddr" and match["right"] != {"prefix": {"addr": anywhere, "len": 0}}:
         if "client" in packet:
             return None
         return ALL_PORTS if match["op"] == "!=" else 0

@@ -5,18 +5,23 @@ Blocking: call it in the node's namespace.
 
 import socket
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import cache, partial, reduce
+from ipaddress import ip_address
+from operator import and_, or_
 from typing import NamedTuple
 
 from flota.model.networks.node_ports import TCP, UDP
-from flota.overlay.addresses import UPLINK_PREFIX
+from flota.overlay.addresses import UPLINK_PREFIX, version_of
 from flota.overlay.firewall.closed_ports import Chains, Packet, closed_ports, iptables_chains, nftables_chains, ranges
 from flota.overlay.firewall.dropping_chains import Json
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.v1.objects_pb2 import BypassedPorts
 
-_MAX_ADDRESSES = 4
+_MAX_ADDRESSES = _MAX_INTERFACES = 4
+# The interfaces of flota and of Docker, which have no outside clients.
+_INNER = (UPLINK_PREFIX, "docker", "br-")
+_UFW_RULES = "ufw-user-input"
 
 
 class Denial(NamedTuple):
@@ -25,7 +30,7 @@ class Denial(NamedTuple):
     # The fields that all reported ranges share.
     common: BypassedPorts
     ports: int
-    # Those that no rule may open by the client's address, and those that forward rules close too.
+    # Those that no rule may open for some clients, and those that forward rules close too.
     for_all: int
     forward: int
 
@@ -39,27 +44,41 @@ class Denial(NamedTuple):
 
 
 def denied_ports(iptables: Mapping[str, str], interface: str) -> list[Denial]:
-    """Evaluate these IPv4 listings, by program, and the other tables of nftables, for a client behind `interface`.
+    """Evaluate these listings, by program, and the other tables of nftables, for a client behind `interface`.
 
     Raises KernelRefused, ValueError.
     """
-    firewalls = _Firewalls(iptables)
+    outer = _outer_addresses()
+    others = sorted(set(outer.values()) - {interface})[:_MAX_INTERFACES]
+    firewalls = {version: _Firewalls(iptables, version) for version in sorted({4, *map(version_of, outer)})}
     shared = partial(BypassedPorts, interface=interface, addresses=ipv4_addresses(interface))
     found = []
     for protocol, name in ((TCP, "tcp"), (UDP, "udp")):
-        packet = {"nfproto": "ipv4", "l4proto": name, "protocol": name, "state": "new"}
-        packet |= dict.fromkeys(("iifname", "iif"), interface or "unknown")
-        incoming = packet | {"status": "none", "oifname": ""}
-        forwarded = packet | {"status": "dnat", "oifname": f"{UPLINK_PREFIX}0"}
-        for_all = firewalls.closed("input", incoming | {"client": "any"})
-        for (firewall, place), ports in firewalls.closed("input", incoming).items():
-            if ports:
-                forward = 0
-                for covered in firewalls.closed("forward", forwarded).values():
-                    forward |= covered
-                common = shared(firewall=firewall, place=place, protocol=protocol)
-                found.append(Denial(common, ports, for_all[firewall, place], forward))
+        verdicts = {version: one.verdicts(name, interface or "unknown", others) for version, one in firewalls.items()}
+        in_all_versions = reduce(and_, (_union(one.closed) for one in verdicts.values()))
+        # A chain that serves both IP versions gets one report.
+        groups = [(0, in_all_versions, list(verdicts.values()))]
+        groups += ((version, ~in_all_versions, [one]) for version, one in verdicts.items())
+        for version, among, group in groups:
+            for_all = reduce(and_, (one.for_all for one in group))
+            forward = reduce(and_, (one.forward for one in group))
+            for key in sorted({key for one in group for key in one.closed}):
+                if ports := among & reduce(or_, (one.closed.get(key, 0) for one in group)):
+                    common = shared(firewall=key[0], place=key[1], protocol=protocol, only_ip_version=version)
+                    found.append(Denial(common, ports, for_all, forward))
     return found
+
+
+def _union(closed: Mapping[tuple[str, str], int]) -> int:
+    return reduce(or_, closed.values(), 0)
+
+
+def _outer_addresses() -> dict[str, str]:
+    """Return the addresses at which outside clients may reach the node, each with its interface."""
+    names = {index: name for index, name in socket.if_nameindex() if name != "lo" and not name.startswith(_INNER)}
+    with RouteSocket() as routes:
+        holders = routes.holders()
+    return {at: names[index] for at, index in holders.items() if index in names and not ip_address(at).is_link_local}
 
 
 def ipv4_addresses(interface: str) -> list[str]:
@@ -72,19 +91,48 @@ def ipv4_addresses(interface: str) -> list[str]:
         return [address for address in routes.addresses(index) if ":" not in address][:_MAX_ADDRESSES]
 
 
+class _Verdicts(NamedTuple):
+    """The closed ports of each input chain, and the sets of `Denial`, for one protocol and IP version."""
+
+    closed: dict[tuple[str, str], int]
+    for_all: int
+    forward: int
+
+
 class _Firewalls:
-    def __init__(self, iptables: Mapping[str, str]) -> None:
-        self._iptables = iptables
-        self._chains = [item["chain"] for item in libnftables.listed("chains") if _is_foreign_chain(item)]
+    """The node's firewalls for one IP version."""
+
+    def __init__(self, iptables: Mapping[str, str], version: int) -> None:
+        family = "ip" if version == 4 else "ip6"
+        self._version = version
+        self._iptables = {program: text for program, text in iptables.items() if program.startswith(f"{family}tables")}
+        self._chains = [item["chain"] for item in libnftables.listed("chains") if _is_foreign_chain(item, family)]
         self._listed = cache(_listed)
 
-    def closed(self, hook: str, packet: Packet) -> dict[tuple[str, str], int]:
+    def verdicts(self, protocol: str, interface: str, others: Sequence[str]) -> _Verdicts:
+        def packet(on: str, **more: str) -> Packet:
+            fields = dict.fromkeys(("l4proto", "protocol", "nexthdr"), protocol) | {"iifname": on, "iif": on}
+            return fields | {"nfproto": f"ipv{self._version}", "state": "new", "status": "none", "oifname": ""} | more
+
+        closed = self._closed("input", packet(interface))
+        if not _union(closed):
+            return _Verdicts({}, 0, 0)
+        for_all = reduce(and_, (_union(self._closed("input", packet(on, client="any"))) for on in (interface, *others)))
+        forward = _union(self._closed("forward", packet(interface, status="dnat", oifname=f"{UPLINK_PREFIX}0")))
+        return _Verdicts(closed, for_all, forward)
+
+    def _closed(self, hook: str, packet: Packet) -> dict[tuple[str, str], int]:
         """Return the closed ports of each chain at a hook, by the firewall and the place for a rule."""
-        found = {}
+        found: dict[tuple[str, str], int] = {}
         for program, listing in self._iptables.items():
-            policy = "drop" if f"-P {hook.upper()} DROP" in listing else "accept"
-            firewall = "ufw" if "-N ufw-user-input" in listing else "iptables"
-            found[firewall, program] = closed_ports(iptables_chains(listing, packet), hook.upper(), policy)
+            chains = iptables_chains(listing, packet)
+            ports = closed_ports(chains, hook.upper(), "drop" if f"-P {hook.upper()} DROP" in listing else "accept")
+            rules = _UFW_RULES if self._version == 4 else "ufw6-user-input"
+            if f"-N {rules}" in listing:
+                by_rule = ports & closed_ports(chains, rules, "accept")
+                found |= {("ufw", _UFW_RULES): by_rule, ("ufw", ""): ports & ~by_rule}
+            else:
+                found["iptables", program] = ports
         for chain in self._chains:
             if chain.get("hook") == hook:
                 chains = nftables_chains(partial(self._listed, chain["family"], chain["table"]), packet)
@@ -108,9 +156,9 @@ def _listed(family: str, table: str, kind: str, name: str) -> Sequence[Json]:
     return libnftables.listed(f"{kind} {family} {table} {name}", with_elements=kind == "set")
 
 
-def _is_foreign_chain(item: Json) -> bool:
-    """Whether the item is a chain for IPv4 that belongs to neither flota nor iptables."""
+def _is_foreign_chain(item: Json, family: str) -> bool:
+    """Whether the item is a chain for this family's packets that belongs to neither flota nor iptables."""
     chain = item.get("chain", {})
-    if chain.get("family") not in ("ip", "inet") or chain["table"].startswith("flota"):
+    if chain.get("family") not in (family, "inet") or chain["table"].startswith("flota"):
         return False
-    return chain["family"] != "ip" or chain["name"] not in ("INPUT", "FORWARD")
+    return chain["family"] == "inet" or chain["name"] not in ("INPUT", "FORWARD")

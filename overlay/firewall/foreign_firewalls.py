@@ -181,9 +181,8 @@ class FirewallExceptions:
     def _find_denials(self, listings: dict[Tables, str]) -> None:
         self._listings = listings
         self._interface = _default_interface()
-        ipv4 = {place.list: listing for place, listing in listings.items() if place.list.startswith("iptables")}
         try:
-            self.denials = denied_ports(ipv4, self._interface)
+            self.denials = denied_ports({place.list: text for place, text in listings.items()}, self._interface)
         except (KernelRefused, ValueError) as error:
             # A chain may have been deleted meanwhile, which causes another check.
             _log.debug("cannot read the port rules of other firewalls", reason=str(error))

@@ -235,10 +235,11 @@ def _of_firewall(facts: Facts) -> Iterator[str]:
     for spec in facts.stack.services:
         is_on_host = any(network.target == HOST for network in spec.task.networks)
         for ports in () if is_on_host else whole_ranges(spec.endpoint):
-            for denied in closed(ports, [facts.node]):
+            for denied in (one for one in closed(ports, [facts.node]) if not one.is_only_for_ipv6):
                 yield (
                     f"service {spec.annotations.name}: with flota, published {denied.closed_text}; {denied.remedy}; "
-                    "if only this machine uses it, publish it on 127.0.0.1"
+                    "if only this machine uses it, publish it on 127.0.0.1; if the firewall admits its clients, list "
+                    "them in the port's x-allow"
                 )
 
 

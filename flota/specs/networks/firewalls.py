@@ -12,13 +12,15 @@ from flota.specs.node_names import node_name
 from flota.v1.objects_pb2 import BypassedPorts, Node
 from flota.v1.types_pb2 import NodeState, PortConfig
 
+Report = tuple[Node, BypassedPorts]
+
 
 class DeniedPorts(NamedTuple):
     """Consecutive published ports, with the reports of the nodes whose firewalls deny them."""
 
     protocol: PortConfig.Protocol.ValueType
     numbers: range
-    reports: list[tuple[Node, BypassedPorts]]
+    reports: list[Report]
 
     @property
     def name(self) -> str:
@@ -26,13 +28,21 @@ class DeniedPorts(NamedTuple):
 
     @property
     def closed_text(self) -> str:
-        if all(report.admits_some for _, report in self.reports):
-            return f"port {self.name} answers only the clients that the firewall names ({self._firewalls()})"
-        return f"port {self.name} is closed by the firewall ({self._firewalls()})"
+        states: dict[str, list[Report]] = {}
+        for node, report in self.reports:
+            states.setdefault(_state(report), []).append((node, report))
+        texts = (f"{state} ({_firewalls(alike)})" for state, alike in sorted(states.items()))
+        return f"port {self.name} {', and '.join(texts)}"
 
     @property
     def bypass_text(self) -> str:
-        return f"port {self.name} bypasses the firewall ({self._firewalls()}), whose rules deny it"
+        clients = " to IPv6 clients" if self.is_only_for_ipv6 else ""
+        return f"port {self.name} bypasses the firewall ({_firewalls(self.reports)}), whose rules deny it{clients}"
+
+    @property
+    def is_only_for_ipv6(self) -> bool:
+        """Whether IPv4 clients pass. By default, only they bypass the firewall with Docker."""
+        return all(report.only_ip_version == 6 for _, report in self.reports)
 
     @property
     def remedy(self) -> str:
@@ -43,9 +53,6 @@ class DeniedPorts(NamedTuple):
         steps = (f"on {short_list(names)}: {command}" for command, names in sorted(nodes.items()))
         return f"to admit all clients, run {'; '.join(steps)}"
 
-    def _firewalls(self) -> str:
-        return short_list({f"{report.firewall} on {node_name(node)}" for node, report in self.reports})
-
     def _span(self, dash: str) -> str:
         return f"{self.numbers[0]}{dash}{self.numbers[-1]}" if len(self.numbers) > 1 else str(self.numbers[0])
 
@@ -55,7 +62,10 @@ class DeniedPorts(NamedTuple):
     def _command(self, report: BypassedPorts) -> str:
         protocol = word(PortConfig.Protocol, self.protocol)
         if report.firewall == "ufw":
-            return f"ufw allow {shell_words(self._written(':'))}"
+            port = shell_words(self._written(":"))
+            # `allow` replaces a denial of exactly this port, but comes after a broader one. `prepend` moves no rule.
+            to_front = f" && ufw delete allow {port} && ufw prepend allow {port}" if report.place else ""
+            return f"ufw allow {port}{to_front}"
         if report.firewall == "firewalld":
             flags = [*([f"--zone={report.place}"] if report.place else []), f"--add-port={self.name}"]
             return f"firewall-cmd {shell_words(*flags)} && firewall-cmd --permanent {shell_words(*flags)}"
@@ -65,6 +75,19 @@ class DeniedPorts(NamedTuple):
         # A node of 0.10.0 reports no place.
         chain = report.place or "inet filter input"
         return shell_words("nft", f"insert rule {chain} {protocol} dport {self._span('-')} accept")
+
+
+def _state(report: BypassedPorts) -> str:
+    version = f"IPv{report.only_ip_version} " if report.only_ip_version else ""
+    if report.admits_some:
+        return f"answers only the {version}clients that the firewall names"
+    if report.only_ip_version == 6:
+        return "answers only IPv4 clients, as the firewall denies IPv6"
+    return f"is closed to {version}clients by the firewall" if version else "is closed by the firewall"
+
+
+def _firewalls(reports: Iterable[Report]) -> str:
+    return short_list({f"{report.firewall} on {node_name(node)}" for node, report in reports})
 
 
 def has_firewall(node: Node) -> bool:
@@ -103,9 +126,9 @@ def tcp_port(number: int) -> PortRange:
     return PortRange(PortConfig(protocol=TCP, published_port=number))
 
 
-def _denied(ports: PortRange, reports: Iterable[tuple[Node, BypassedPorts]]) -> Iterator[DeniedPorts]:
+def _denied(ports: PortRange, reports: Iterable[Report]) -> Iterator[DeniedPorts]:
     published = ports.published
-    found: dict[range, list[tuple[Node, BypassedPorts]]] = {}
+    found: dict[range, list[Report]] = {}
     for node, report in reports:
         numbers = range(max(report.first, published.start), min(report.last + 1, published.stop))
         if numbers and _applies(report, ports.first):
@@ -115,7 +138,7 @@ def _denied(ports: PortRange, reports: Iterable[tuple[Node, BypassedPorts]]) -> 
 
 def _applies(report: BypassedPorts, port: PortConfig) -> bool:
     """A port on loopback or on another interface, such as a VPN's, is out of the evaluated clients' reach."""
-    addresses = ("", "0.0.0.0", *report.addresses)
+    addresses = ("",) if report.only_ip_version == 6 else ("", "0.0.0.0", *report.addresses)
     return (
         report.protocol == port.protocol and port.interface in ("", report.interface) and port.host_address in addresses
     )

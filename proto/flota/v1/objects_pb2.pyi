@@ -429,6 +429,7 @@ class BypassedPorts(_message.Message):
     PLACE_FIELD_NUMBER: _builtins.int
     ADMITS_SOME_FIELD_NUMBER: _builtins.int
     CONTAINER_FIELD_NUMBER: _builtins.int
+    ONLY_IP_VERSION_FIELD_NUMBER: _builtins.int
     firewall: _builtins.str
     """ufw, firewalld, iptables or nftables."""
     protocol: _types_pb2.PortConfig.Protocol.ValueType
@@ -438,11 +439,15 @@ class BypassedPorts(_message.Message):
     interface: _builtins.str
     """The interface for which the rules were evaluated; empty if the machine has no route."""
     place: _builtins.str
-    """Where a rule would open the ports: firewalld's zone, nftables' "FAMILY TABLE CHAIN", or the iptables program."""
+    """Where a rule would open the ports: firewalld's zone, nftables' "FAMILY TABLE CHAIN", or the iptables program.
+    For ufw, it is set only if a rule of the user denies the ports.
+    """
     admits_some: _builtins.bool
-    """A rule may admit clients by their address."""
+    """A rule may admit clients by their address, or on another interface."""
     container: _builtins.str
     """The standalone container of an earlier release that publishes the ports."""
+    only_ip_version: _builtins.int
+    """4 or 6 if the machine has both IP versions, and denies the ports only to clients of this one."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first few IPv4 addresses of that interface."""
@@ -459,10 +464,11 @@ class BypassedPorts(_message.Message):
         place: _builtins.str = ...,
         admits_some: _builtins.bool = ...,
         container: _builtins.str = ...,
+        only_ip_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "admits_some", b"admits_some", "container", b"container", "firewall", b"firewall", "first", b"first", "interface", b"interface", "last", b"last", "place", b"place", "protocol", b"protocol"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "admits_some", b"admits_some", "container", b"container", "firewall", b"firewall", "first", b"first", "interface", b"interface", "last", b"last", "only_ip_version", b"only_ip_version", "place", b"place", "protocol", b"protocol"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -250,6 +250,8 @@ def test_a_port_that_the_firewall_would_close_is_refused(port, is_refused):
     text = FILE.replace("image: postgres", f"image: postgres, ports: ['{port}']")
     refusals = make_plan(facts(text, node=node)).refusals
     assert ["ufw allow 5432/tcp" in refusal for refusal in refusals] == [True] * is_refused
+    node.description.closed_ports[0].only_ip_version = 6
+    assert not make_plan(facts(text, node=node)).refusals
 
 
 def test_a_few_bytes_outside_the_mounts_are_not_listed():

@@ -11,6 +11,7 @@ from tests.unit.manager.control.specs import service_spec
 
 UFW = 'firewall: "ufw" first: 23 last: 65535'
 PORT = "endpoint { ports { published_port: 8080 target_port: 80 } }"
+ON_ADDRESS = 'endpoint { ports { published_port: 8080 target_port: 80 host_address: "192.0.2.1" } }'
 HOST_MODE = "endpoint { ports { target_port: 80 publish_mode: PUBLISH_MODE_HOST } }"
 RANGE = "endpoint { ports { published_port: 8080 target_port: 80 } ports { published_port: 8081 target_port: 81 } }"
 
@@ -27,6 +28,10 @@ async def warnings(cluster, description, spec):
     ("report", "command"),
     [
         ('firewall: "ufw"', "ufw allow 8080/tcp"),
+        (
+            'firewall: "ufw" place: "ufw-user-input"',
+            "ufw allow 8080/tcp && ufw delete allow 8080/tcp && ufw prepend allow 8080/tcp",
+        ),
         ('firewall: "iptables" place: "iptables-legacy"', "iptables-legacy -I INPUT -p tcp --dport 8080 -j ACCEPT"),
         ('firewall: "nftables" place: "inet own in"', "nft 'insert rule inet own in tcp dport 8080 accept'"),
         (
@@ -48,6 +53,10 @@ async def test_a_closed_port_comes_with_the_command_that_opens_it(cluster, repor
         ('closed_ports { firewall: "ufw" first: 1 last: 8079 }', PORT, ""),
         (f"bypassed_ports {{ {UFW} }}", PORT, "8080/tcp bypasses the firewall (ufw on edge)"),
         (f"closed_ports {{ {UFW} admits_some: true }}", PORT, "answers only the clients that the firewall names"),
+        (f"closed_ports {{ {UFW} only_ip_version: 4 }}", PORT, "is closed to IPv4 clients by the firewall"),
+        (f"closed_ports {{ {UFW} only_ip_version: 6 }}", PORT, "answers only IPv4 clients"),
+        (f'closed_ports {{ {UFW} only_ip_version: 6 addresses: "192.0.2.1" }}', ON_ADDRESS, ""),
+        (f'closed_ports {{ {UFW} only_ip_version: 4 addresses: "192.0.2.1" }}', ON_ADDRESS, "is closed to IPv4"),
         # A range gets one command.
         (f"closed_ports {{ {UFW} }}", RANGE, "8080-8081/tcp is closed by the firewall (ufw on edge); to admit all"),
         # A port without a number, and the reverse proxy's ports, are closed too.
@@ -80,3 +89,9 @@ async def test_a_port_that_was_exempt_for_another_owner_is_closed(cluster, owner
     said = await warnings(cluster, f"bypassed_ports {{ {UFW} }}", spec)
     assert expected in said
     assert len(said.splitlines()) == bool(expected)
+
+
+async def test_each_node_is_named_with_what_its_own_firewall_does(cluster):
+    await cluster.put(Parse(f'id: "core" description {{ hostname: "core" closed_ports {{ {UFW} }} }}', Node()))
+    said = await warnings(cluster, f"closed_ports {{ {UFW} admits_some: true }}", PORT)
+    assert "that the firewall names (ufw on edge), and is closed by the firewall (ufw on core)" in said

@@ -20,6 +20,7 @@ UFW = """-P INPUT DROP
 -A FORWARD -j FLOTA-FORWARD
 -A FLOTA-FORWARD -o fl-+ -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT
 """
+DROP = "-P INPUT DROP\n"
 # Maps ufw's rules to whether an exempt port 5432/tcp bypasses them.
 UFW_RULES = {
     # The first rule for the port decides, or else the policy.
@@ -61,7 +62,7 @@ NFTABLES_RULES = {
 
 
 def reports(*listings, is_enforced):
-    denials = denied_ports(dict(zip(["iptables-nft"], listings, strict=False)), "lan0")
+    denials = denied_ports(dict(zip(["iptables-nft", "ip6tables-nft"], listings, strict=False)), "lan0")
     closed, bypassing = closed_and_bypassed(denials, Exempt(), is_enforced=is_enforced)
     assert not (bypassing if is_enforced else closed)
     return [one for one in closed + bypassing if one.protocol == TCP and one.first <= 5432 <= one.last]
@@ -76,7 +77,9 @@ async def test_a_report_says_where_to_open_the_port_and_whether_some_clients_pas
     node = await testbed.machine()
     for rule, admits_some in (("--dport 22", False), ("-s 10.0.0.0/8", True), ("-s 10.0.0.0/8 --dport 22", False)):
         [found] = reports(f"{UFW}-A ufw-user-input -p tcp {rule} -j ACCEPT\n", is_enforced=True)
-        assert (found.place, found.admits_some) == ("iptables-nft", admits_some)
+        assert (found.place, found.admits_some) == ("", admits_some)
+    [found] = reports(f"{UFW}-A ufw-user-input -p tcp --dport 5000:6000 -j DROP\n", is_enforced=True)
+    assert (found.firewall, found.place) == ("ufw", "ufw-user-input")
     hook = "type filter hook input priority 0; policy drop"
     node.nft(f"table inet own {{ chain in {{ {hook}; ip saddr 10.0.0.0/8 accept; }}; }}")
     assert [(one.place, one.admits_some) for one in reports(is_enforced=True)] == [("inet own in", True)]
@@ -86,6 +89,37 @@ async def test_a_report_says_where_to_open_the_port_and_whether_some_clients_pas
         chains = f"{empty}chain {zones} {{ {rules}; }}; chain filter_INPUT {{ {hook}; jump {zones}; }}"
         node.nft(f"flush ruleset; table inet firewalld {{ {chains}; }}")
         assert [(one.firewall, one.place) for one in reports(is_enforced=True)] == [("firewalld", "dmz")]
+
+
+@in_testbed
+async def test_a_port_that_one_ip_version_reaches_is_denied_only_to_the_other(testbed):
+    node = await testbed.machine()
+
+    def versions(*listings):
+        return [(one.place, one.only_ip_version) for one in reports(*listings, is_enforced=True)]
+
+    assert versions(DROP) == [("iptables-nft", 4)]
+    assert versions("", DROP) == [("ip6tables-nft", 6)]
+    assert versions(DROP, DROP) == [("ip6tables-nft", 0), ("iptables-nft", 0)]
+    assert versions(UFW, UFW.replace("ufw-", "ufw6-")) == [("", 0)]
+    for rule, version in (("ip6 nexthdr icmpv6", 0), ("ip6 nexthdr tcp", 4), ("ip protocol tcp", 6)):
+        chain = f"chain in {{ type filter hook input priority 0; policy drop; {rule} accept; }}"
+        node.nft(f"flush ruleset; table inet own {{ {chain}; }}")
+        assert versions() == [("inet own in", version)], rule
+    # A node without an IPv6 address has no such clients.
+    node.ip("address flush dev lan0 scope global to ::/0")
+    assert versions() == []
+    assert versions(DROP) == [("iptables-nft", 0)]
+
+
+@in_testbed
+async def test_a_port_that_is_open_on_another_interface_admits_some_clients(testbed):
+    node = await testbed.machine()
+    for number, name in enumerate(("vpn0", "docker0")):
+        node.ip(f"link add {name} type bridge; address add 203.0.113.{number + 1}/32 dev {name}")
+    for name, admits_some in (("vpn0", True), ("docker0", False), ("lo", False), ("missing0", False)):
+        [found] = reports(f"{DROP}-A INPUT -i {name} -j ACCEPT\n", is_enforced=True)
+        assert found.admits_some == admits_some, name
 
 
 @in_testbed
