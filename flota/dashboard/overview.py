@@ -48,7 +48,10 @@ async def overview(request: web.Request) -> web.StreamResponse:
             "summary": summarize(services, nodes, visible_problems(request)),
             "problems": problem_list(request, lambda _: True),
             "services": rights.own_first(services, lambda each: each.stack),
-            "own": [(name, [each for each in services if each.stack == name]) for name in rights.stacks],
+            "own": [
+                (name, [each for each in services if each.stack == name])
+                for name in rights.own_stacks(each.stack for each in services)
+            ],
             "nodes": nodes,
             "waiting": [cell for service in services for cell in service.cells if not cell.node],
             "small": needs_compact_layout(nodes),

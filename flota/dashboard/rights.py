@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TypeVar
 
+from flota.model.stack_names import allows, covers, is_prefix
 from flota.rpc.auth.rights import role_word
 from flota.v1.users_pb2 import UserRole
 
@@ -31,11 +32,23 @@ class Rights:
 
     def change(self, stack: str) -> bool:
         """Whether the user may change the objects of `stack`. An empty name means objects outside any stack."""
-        return self.operate and (not self.stacks or stack in self.stacks)
+        return self.operate and allows(self.stacks, stack)
+
+    def owns(self, stack: str) -> bool:
+        """Whether the user is limited to stacks, and this is one of them."""
+        return covers(self.stacks, stack)
+
+    @property
+    def has_prefix(self) -> bool:
+        return any(map(is_prefix, self.stacks))
+
+    def own_stacks(self, existing: Iterable[str]) -> list[str]:
+        """Return the stacks that the user has by name, and those of `existing` that the user has by a prefix."""
+        return sorted(filter(self.owns, {*self.stacks, *existing}))
 
     def own_first(self, items: Iterable[T], stack_of: Callable[[T], str]) -> list[T]:
         """Sort the objects of the user's stacks first, keeping the order otherwise."""
-        return sorted(items, key=lambda item: stack_of(item) not in self.stacks)
+        return sorted(items, key=lambda item: not self.owns(stack_of(item)))
 
     def __str__(self) -> str:
         return role_word(self.role) + (f" of {', '.join(self.stacks)}" if self.stacks else "")

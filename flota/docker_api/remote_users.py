@@ -21,6 +21,7 @@ from google.protobuf.message import Message
 
 from flota.docker_api.backend import Backend
 from flota.model.ids import new_id
+from flota.model.stack_names import allows
 from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU, Identity, Shown
@@ -226,7 +227,7 @@ class PersonBackend(Backend):
 
 
 def _may_change(user: Caller, stack: str) -> bool:
-    return user.user_role >= UserRole.USER_ROLE_OPERATOR and (not user.stacks or stack in user.stacks)
+    return user.user_role >= UserRole.USER_ROLE_OPERATOR and allows(user.stacks, stack)
 
 
 def _path_of(details: Any) -> str:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 
 from flota.model.routes.reverse_proxy import DASHBOARD
+from flota.model.stack_names import ENTRY_RULE, is_entry
 from flota.specs.errors import BadValue, SpecError, within
 from flota.specs.rules.routes import HOST, MAX_HOST
 from flota.v1.objects_pb2 import Cluster, Service
@@ -85,6 +86,8 @@ def parse_group(text: str) -> SignOnConfig.Group:
     role, limited, stacks = rights.partition(":")
     if not name or role not in ROLES or (limited and not all(stacks.split(","))):
         raise BadValue(text, "GROUP=viewer, GROUP=operator[:STACK,…] or GROUP=admin is needed")
+    if limited and not all(map(is_entry, stacks.split(","))):
+        raise BadValue(text, ENTRY_RULE)
     return SignOnConfig.Group(name=name, role=ROLES[role], stacks=stacks.split(",") if limited else ())
 
 

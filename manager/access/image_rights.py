@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator
 
-from flota.manager.access.permissions import stack_of
+from flota.manager.access.permissions import acting_for, stack_of
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import PermissionDenied
@@ -15,7 +15,8 @@ from flota.v1.specs_pb2 import ServiceSpec
 def shared_images(tx: Transaction, stacks: Collection[str]) -> dict[str, set[str]]:
     """Map each image's `image_key` to the stacks that use the image in a service shared with `stacks`."""
     found: dict[str, set[str]] = {}
-    for service in (one for name in ("*", *stacks) for one in tx.services.by("shared_with", name)):
+    entries = {"*", *stacks, *(f"{stack[:end]}*" for stack in stacks for end in range(len(stack) + 1))}
+    for service in (one for entry in entries for one in tx.services.by("shared_with", entry)):
         if stack := stack_of(service.spec.annotations):
             for image in images_of(service.spec.task):
                 found.setdefault(image_key(image), set()).add(stack)
@@ -24,6 +25,7 @@ def shared_images(tx: Transaction, stacks: Collection[str]) -> dict[str, set[str
 
 def check_images(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
     """Refuse a new image that is known to be another stack's. Raises PermissionDenied."""
+    caller = acting_for(caller, stack_of(spec.annotations))
     for image in _new_images(spec, before):
         stacks = _usable(tx, caller.stacks, image)
         owners = {stack.name for stack in tx.followed_stacks.by("built", image_key(image))}
@@ -37,6 +39,7 @@ def limit_images(tx: Transaction, caller: Caller, service: Service, stored: Serv
     Nodes enforce these limits. An image has no limit if the user who set it is not limited to stacks. A rollback by
     such a user keeps the image's existing limit, and a webhook keeps that of the tag whose digest it updates.
     """
+    caller = acting_for(caller, stack_of(service.spec.annotations))
     limits = {image: set(stacks.split(",")) for image, stacks in service.image_limits.items()}
     for image in _new_images(service.spec, stored.spec if stored is not None else None):
         if caller.stacks:

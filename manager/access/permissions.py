@@ -1,10 +1,12 @@
 """Role checks for stacks and their objects. Callers come from `Operation.caller_in` or from the RPC interceptor."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 
 from flota.manager.store import ReadTables, Transaction
 from flota.model.error_reasons import Reason
 from flota.model.routes.reverse_proxy import PAGE, PURPOSE, USERS
+from flota.model.stack_names import allows, covers, includes, is_prefix, reach_of, stack_by_prefix
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import role_word
 from flota.rpc.errors import PermissionDenied
@@ -33,7 +35,8 @@ def needs_role(caller: Caller, what: str, role: str = "admin") -> PermissionDeni
 
 def not_own(caller: Caller, what: str, stack: str, advice: str = "") -> PermissionDenied:
     whose = f"of the stack {stack}" if stack else "of no stack"
-    message = f"user {caller.user} may change only {listed(caller.stacks)}: {what} is {whose}{advice}"
+    right = "give this stack only what belongs to" if caller.is_narrowed else "change only"
+    message = f"user {caller.user} may {right} {listed(caller.stacks)}: {what} is {whose}{advice}"
     return PermissionDenied(message, reason=Reason.OTHER_STACK)
 
 
@@ -43,7 +46,17 @@ def stack_of(annotations: Annotations) -> str:
 
 def may_change(caller: Caller, stack: str) -> bool:
     """Whether the caller may change objects of `stack`. An empty name means objects outside any stack."""
-    return is_operator(caller) and (not caller.stacks or stack in caller.stacks)
+    return is_operator(caller) and allows(caller.stacks, stack)
+
+
+def acting_for(caller: Caller, stack: str) -> Caller:
+    """Return the caller with only the stacks whose objects `stack` may use, none of which is a prefix.
+
+    A caller who may not change `stack` stays as it is, for `check_stack` to refuse.
+    """
+    if not covers(caller.stacks, stack) or (reach := reach_of(caller.stacks, stack)) == caller.stacks:
+        return caller
+    return replace(caller, stacks=reach, is_narrowed=True)
 
 
 def check_stack(caller: Caller, stack: str, what: str = "") -> None:
@@ -57,10 +70,10 @@ def check_stack(caller: Caller, stack: str, what: str = "") -> None:
         raise PermissionDenied(message, reason=Reason.OTHER_STACK)
 
 
-def is_shared_with(labels: Mapping[str, str], stacks: Iterable[str]) -> bool:
-    """Whether an admin has shared the object with one of `stacks`."""
+def is_shared_with(labels: Mapping[str, str], stacks: Collection[str]) -> bool:
+    """Whether an admin has shared the object with a stack that `stacks` cover."""
     names = shared_with(labels)
-    return "*" in names or not names.isdisjoint(stacks)
+    return "*" in names or any(includes(names, one) for one in stacks) or any(includes(stacks, one) for one in names)
 
 
 def may_use(caller: Caller, annotations: Annotations) -> bool:
@@ -92,25 +105,21 @@ def may_read_secret(caller: Caller, secret: Secret) -> bool:
 
 
 def known_stacks(tx: ReadTables) -> frozenset[str]:
-    """Stacks that have a service, a network or an operator."""
+    """Stacks that have a service, a network or an operator, and the prefixes of operators."""
     stacks = {stack_of(service.spec.annotations) for service in tx.services}
     stacks |= {stack_of(network.spec.annotations) for network in tx.networks}
     stacks |= {stack for cluster in tx.clusters for user in cluster.users.values() for stack in user.stacks}
     return frozenset(stacks - {""})
 
 
-def stack_by_prefix(name: str, stacks: Iterable[str]) -> str:
-    """The stack to which a name such as `shop_web` belongs; empty when it begins with none of `stacks`."""
-    return max((stack for stack in stacks if name.startswith((f"{stack}_", f"{stack}."))), key=len, default="")
-
-
 def own_stack_for(caller: Caller, word: str, name: str) -> str:
     """Choose which of the caller's stacks owns a new, unlabelled object. Raises PermissionDenied if ambiguous."""
-    stack = next(iter(caller.stacks)) if len(caller.stacks) == 1 else stack_by_prefix(name, caller.stacks)
+    first = min(caller.stacks)
+    stack = first if len(caller.stacks) == 1 and not is_prefix(first) else stack_by_prefix(name, caller.stacks)
     if not stack:
         raise PermissionDenied(
             f"user {caller.user} has {listed(caller.stacks)}: begin the name of the {word} {name} with one of them, "
-            f"as in {min(caller.stacks)}_{name}"
+            f"as in {first.replace('*', '1')}_{name}"
         )
     return stack
 
@@ -134,13 +143,16 @@ def check_annotations_change(
     what = f"the {word} {annotations.name}"
     check_stack(caller, stack_of(annotations), what)
     check_labels_kept(caller, annotations.labels, before.labels if before is not None else {})
+    caller = acting_for(caller, stack_of(annotations))
+    if caller.is_narrowed and before is not None:
+        check_stack(caller, stack_of(before), what)
     if caller.stacks and before is None:
         # Names with another stack's prefix are reserved, or that stack's next deploy would hit a name conflict.
-        owner = stack_by_prefix(annotations.name, known_stacks(tx))
+        owner = stack_by_prefix(annotations.name, known_stacks(tx) | caller.stacks)
         if owner and owner not in caller.stacks:
             raise not_own(caller, f"the name {annotations.name}", owner)
 
 
 def listed(stacks: Iterable[str]) -> str:
     names = sorted(stacks)
-    return f"the stack {names[0]}" if len(names) == 1 else f"the stacks {', '.join(names)}"
+    return f"the stack {names[0]}" if len(names) == 1 and not is_prefix(names[0]) else f"the stacks {', '.join(names)}"

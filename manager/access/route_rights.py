@@ -6,7 +6,7 @@ Only additions are checked. A service's existing routes were set by a user who h
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
-from flota.manager.access.permissions import may_change, may_use, not_own, sharing_advice, stack_of
+from flota.manager.access.permissions import acting_for, may_change, may_use, not_own, sharing_advice, stack_of
 from flota.manager.store import Transaction
 from flota.manager.store.versions import secret_in_effect
 from flota.model.routes.reverse_proxy import BY_SERVER_NAME, place_of
@@ -108,6 +108,7 @@ def limit_names(caller: Caller, service: Service, stored: Service | None) -> Non
     A name can resolve differently as services are created and removed, so managers apply the limit when they resolve
     routes.
     """
+    caller = acting_for(caller, stack_of(service.spec.annotations))
     names, limits = _names(service.spec), service.name_limits
     before = _names(stored.spec) if stored is not None else set()
     for name in names - before:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from flota.manager.access import image_rights, route_rights, traffic_rights, volume_rights
 from flota.manager.access.fields import first_difference
 from flota.manager.access.permissions import (
+    acting_for,
     check_annotations_change,
     is_admin,
     may_use,
@@ -31,6 +32,7 @@ def check_service_change(tx: Transaction, caller: Caller, spec: ServiceSpec, bef
     if is_admin(caller):
         return
     check_annotations_change(tx, caller, "service", spec.annotations, before.annotations if before else None)
+    caller = acting_for(caller, stack_of(spec.annotations))
     difference = first_difference(spec, before) if before is not None else ""
     if before is None or difference:
         _check_privileged_settings(tx, caller, spec, before, difference)

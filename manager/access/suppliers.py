@@ -8,7 +8,7 @@ import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from flota.manager.access.permissions import is_admin, may_change
+from flota.manager.access.permissions import acting_for, is_admin, may_change
 from flota.manager.store import Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
 from flota.manager.store.versions import secret_in_effect
@@ -34,7 +34,7 @@ def rights_of(tx: Transaction, user: str, stack: str) -> Caller:
     if stored is not None:
         caller = Caller(Kind.CALLER_USER, user=user, user_role=stored.role, stacks=frozenset(stored.stacks))
         if may_change(caller, stack):
-            return caller
+            return acting_for(caller, stack)
     return Caller(Kind.CALLER_USER, user=user, user_role=UserRole.USER_ROLE_OPERATOR, stacks=frozenset([stack]))
 
 

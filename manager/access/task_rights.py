@@ -4,7 +4,7 @@ Operators may access the tasks of their stacks that have no privileged settings 
 spec is checked rather than the service's, because an older task keeps the settings that it was created with.
 """
 
-from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
+from flota.manager.access.permissions import acting_for, check_stack, is_admin, needs_role, stack_of
 from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
 from flota.model.task_states import task_name
@@ -26,7 +26,7 @@ def check_entry(tx: Transaction, caller: Caller, task: Task, command: str) -> No
         return
     check_own_task(tx, caller, task)
     spec = ServiceSpec(annotations=task.service_annotations, task=task.spec)
-    if hold := next(holds(tx, caller, spec), ""):
+    if hold := next(holds(tx, acting_for(caller, stack_of(spec.annotations)), spec), ""):
         raise needs_role(caller, f"this task of {spec.annotations.name} has {hold.rstrip(',')}, so {command}")
     if task.one_off.target_id:
         # A debug task reaches its target's mounts and devices through /proc.

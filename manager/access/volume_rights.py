@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from flota.manager.access.permissions import (
+    acting_for,
     check_labels_kept,
     is_admin,
     is_shared_with,
@@ -17,10 +18,10 @@ from flota.manager.access.permissions import (
     not_own,
     own_stack_for,
     sharing_advice,
-    stack_by_prefix,
     stack_of,
 )
 from flota.manager.store import Transaction
+from flota.model.stack_names import covers, is_prefix, stack_by_prefix
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import PermissionDenied
 from flota.specs.ownership import STACK
@@ -91,11 +92,14 @@ def _is_node_path(options: Mapping[str, str]) -> bool:
 
 def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str, *, or_shared: bool = True) -> bool:
     """Return whether the volume name is free. Raises PermissionDenied if the caller may not use the volume."""
-    stacks, uses = known_stacks(tx), list(_uses(tx, name))
-    if name.is_prefix and any(f"{stack}_".startswith(name.text) for stack in stacks - caller.stacks):
-        raise PermissionDenied(f"the volume {shown} may be another stack's: begin its name with that of your stack")
+    stacks, uses = known_stacks(tx) | caller.stacks, list(_uses(tx, name))
     owner = stack_by_prefix(name.text, stacks)
-    if not uses and owner and owner not in caller.stacks:
+    if name.is_prefix and any(
+        f"{other}_".startswith(name.text) or (not owner and is_prefix(other) and name.text.startswith(other[:-1]))
+        for other in stacks - caller.stacks
+    ):
+        raise PermissionDenied(f"the volume {shown} may be another stack's: begin its name with that of your stack")
+    if not uses and owner and not covers(caller.stacks, owner):
         raise not_own(caller, f"the volume {shown}", owner)
     shared = {use.name for use in uses if or_shared and is_shared_with(use.labels, caller.stacks)}
     labelled = {use.name: use.labels[STACK] for use in uses if STACK in use.labels}
@@ -104,8 +108,10 @@ def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str, *, o
         if use.service_stack is not None:
             mounted_by[use.name].add(use.service_stack)
     for use in uses:
-        stack = use.labels.get(STACK) or labelled.get(use.name) or stack_by_prefix(use.name, stacks)
-        others = ({stack} if stack else mounted_by[use.name] or {""}) - caller.stacks
+        stack = use.labels.get(STACK) or labelled.get(use.name)
+        # The user of a prefix chooses the names of stacks, and `shop_db` must not get the `shop_db_data` of shop.
+        stack = stack or stack_by_prefix(use.name, mounted_by[use.name] - {""}) or stack_by_prefix(use.name, stacks)
+        others = [one for one in ({stack} if stack else mounted_by[use.name] or {""}) if not covers(caller.stacks, one)]
         if others and use.name not in shared:
             raise not_own(caller, f"the volume {shown}", max(others), sharing_advice(caller) if or_shared else "")
     return not uses and not owner
@@ -134,7 +140,7 @@ def _depends_on_changed_labels(mount: Mount, spec: ServiceSpec, before: ServiceS
 
 def label_new_volumes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
     """Label previously unused volumes with the service's stack, so that the stack keeps owning them."""
-    kept = _named_mounts(before)
+    kept, caller = _named_mounts(before), acting_for(caller, stack_of(spec.annotations))
     for mount in filter(_is_named, spec.task.container.mounts):
         old = kept.get(mount.source)
         if STACK in mount.volume_labels:
@@ -160,10 +166,10 @@ def admit_volume(tx: Transaction, caller: Caller, request: CreateVolumeRequest) 
     check_labels_kept(caller, request.labels, {})
     if caller.stacks:
         stack = request.labels.get(STACK) or own_stack_for(caller, "volume", request.name)
-        if stack not in caller.stacks:
+        if not covers(caller.stacks, stack):
             raise not_own(caller, f"the volume {request.name}", stack)
         if request.name:
-            _check_usable(tx, caller, _Name(request.name), request.name)
+            _check_usable(tx, acting_for(caller, stack), _Name(request.name), request.name)
         request.labels[STACK] = stack
 
 

@@ -90,7 +90,8 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
         task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
         _place_with_data(tx, service, task)
     tx.require(service)
-    tx.create(task)
+    with op.within_quota(tx):
+        tx.create(task)
     return task
 
 

@@ -204,16 +204,17 @@ def create_as_requested(
     tx: Transaction, op: Operation, request: CreateServiceRequest, spec: ServiceSpec, id: str = ""
 ) -> Service:
     """Carry out a CreateService request, whose checked spec is `spec`."""
-    return services.create_service(
-        tx,
-        op,
-        spec,
-        id,
-        request.as_given,
-        replaces_docker=request.defers_ports,
-        deployed=request.deployed_services,
-        awaits_former_writer=request.awaits_former_writer,
-    )
+    with op.within_quota(tx):
+        return services.create_service(
+            tx,
+            op,
+            spec,
+            id,
+            request.as_given,
+            replaces_docker=request.defers_ports,
+            deployed=request.deployed_services,
+            awaits_former_writer=request.awaits_former_writer,
+        )
 
 
 def update_as_requested(
@@ -227,17 +228,18 @@ def update_as_requested(
         return service
     spec = spec_of("service", request)
     _keep_replicas(find(tx.services, "service", request.service_id), spec)
-    return services.update_service(
-        tx,
-        op,
-        request.service_id,
-        spec,
-        request.version,
-        request.as_given,
-        explicit_monitors=request.explicit_monitors,
-        is_clients_deploy=is_deploy,
-        deployed=request.deployed_services,
-    )
+    with op.within_quota(tx):
+        return services.update_service(
+            tx,
+            op,
+            request.service_id,
+            spec,
+            request.version,
+            request.as_given,
+            explicit_monitors=request.explicit_monitors,
+            is_clients_deploy=is_deploy,
+            deployed=request.deployed_services,
+        )
 
 
 def _keep_replicas(stored: Service, spec: ServiceSpec) -> None:

@@ -3,6 +3,7 @@
 from flota.manager.store import ReadTables
 from flota.model import features
 from flota.model.command_lines import shell_words
+from flota.model.stack_names import covers
 from flota.model.task_states import is_terminal
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import check_logs
@@ -39,7 +40,7 @@ def limit_to_stacks(selector: LogSelector, caller: Caller, tables: ReadTables) -
     if not name or all(features.supports(node, features.LOGS_OF_STACKS) for node in tables.nodes):
         return
     selector.service_name = selector.task_name = ""
-    if selector.stack not in caller.stacks:
+    if not covers(caller.stacks, selector.stack):
         selector.stack = ""
     if not (selector.service_ids or selector.task_ids or selector.stack):
         release = features.release_of(features.LOGS_OF_STACKS.level)

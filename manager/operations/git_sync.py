@@ -4,7 +4,7 @@ import copy
 from collections.abc import MutableMapping, Sequence
 
 from flota.manager.access.owners import owner_of
-from flota.manager.access.permissions import check_stack, may_read_secret
+from flota.manager.access.permissions import acting_for, check_stack, may_read_secret, not_own, sharing_advice, stack_of
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Store, Transaction
 from flota.manager.store.versions import secret_in_effect
@@ -50,6 +50,8 @@ def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec
     for secret in secrets_of(spec):
         secret_data(tx, op, secret)
         if (found := secret_in_effect(tx, secret)) is not None:
+            if not may_read_secret(caller := acting_for(op.caller_in(tx), name), found):
+                raise not_own(caller, f"the secret {secret}", stack_of(found.spec.annotations), sharing_advice(caller))
             tx.require(found)
 
 

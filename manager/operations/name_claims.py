@@ -8,6 +8,7 @@ from flota.manager.access.permissions import needs_role, stack_of
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
 from flota.model.networks.network_options import CEDED_CLAIM
+from flota.model.stack_names import allows
 from flota.rpc.auth.callers import Caller
 from flota.specs.ownership import ADDED_NAMES
 from flota.v1.objects_pb2 import Network, Service
@@ -61,7 +62,7 @@ def added_names(service: Service) -> list[str]:
 
 def needs_admin(caller: Caller, network: Network, name: str) -> bool:
     """Whether a stack's operator could use the name to answer other stacks' queries for an internet domain."""
-    is_foreign = caller.stacks and stack_of(network.spec.annotations) not in caller.stacks
+    is_foreign = not allows(caller.stacks, stack_of(network.spec.annotations))
     return bool(is_foreign and re.search(r"\.|\{\{", _FIXED_TEMPLATE.sub("", name)))
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TypeVar
 
+from flota.manager.access import quotas
 from flota.manager.access.audit import Action, Audit
 from flota.manager.access.owners import current_rights
 from flota.manager.clock import Clock
@@ -113,6 +114,18 @@ class Operation:
         """
         if self._commits_unlocked:
             raise _NeedsLock
+
+    @contextmanager
+    def within_quota(self, tx: Transaction) -> Iterator[None]:
+        """Raise FailedPrecondition if the block's writes raise the caller's reservations above the quota."""
+        if (user := quotas.capped_user(tx, self._caller.user)) is None:
+            yield
+            return
+        before = quotas.reserved_by(tx, user)
+        yield
+        if (after := quotas.reserved_by(tx, user)) - before:
+            self.serialize()
+            quotas.check_raise(user, before, after)
 
     def record(self, call: str, subject: str, *, is_idle: bool = False) -> None:
         """Start an action for the audit log. An `is_idle` action is recorded only if it is refused."""

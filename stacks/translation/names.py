@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
+from flota.model.stack_names import MAX_LENGTH, is_stack_name
 from flota.specs.errors import BadValue
 from flota.specs.ownership import STACK
 from flota.stacks.compose.tree import SourceLocation
@@ -15,16 +15,15 @@ IMAGE = "com.docker.stack.image"
 # A service's label: the names of other stacks' services that it did not get as aliases, joined by commas.
 WITHHELD_NAMES = "flota.stack.withheld-names"
 
-_STACK = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_-]*[a-zA-Z0-9])?")
 _MAX_SERVICE = 63
 
 
 def check_stack_name(name: str) -> str:
     """`name`, if it is valid as a prefix of service names. Raises BadValue."""
-    if not _STACK.fullmatch(name) or len(name) > _MAX_SERVICE - 2:
+    if not is_stack_name(name):
         raise BadValue(
             name,
-            f"letters, digits, '-' and '_' are needed, at most {_MAX_SERVICE - 2}, "
+            f"letters, digits, '-' and '_' are needed, at most {MAX_LENGTH}, "
             "beginning and ending with a letter or digit",
         )
     return name

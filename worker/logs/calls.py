@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from flota.model.stack_names import allows
 from flota.v1.logs_pb2 import PurgeLogsResponse, PurgeNodeLogsRequest
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.merging import TaskLog
@@ -21,7 +22,7 @@ class LogCalls:
         named = [log for log in self.live_logs() if log.origin is not None and log.origin.is_named_by(request.selector)]
         live = await asyncio.to_thread(lambda: sum(log.path.exists() for log in named))
         stacks = frozenset(request.only_stacks)
-        deleted, refused = await self.log_archive.purge(request.selector, lambda stack: not stacks or stack in stacks)
+        deleted, refused = await self.log_archive.purge(request.selector, lambda stack: allows(stacks, stack))
         return PurgeLogsResponse(
             deleted=len(deleted), bytes=sum(log.size for log in deleted), of_other_stacks=refused, not_archived=live
         )

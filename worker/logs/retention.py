@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
 
+from flota.model.stack_names import allows
 from flota.model.task_states import is_one_off, is_release, slot_name
 from flota.specs.ownership import STACK
 from flota.v1.logs_pb2 import LogSelector
@@ -39,7 +40,7 @@ class Origin:
 
     def is_named_by(self, selector: LogSelector) -> bool:
         """Whether one of the selector's names matches. Its ids are not compared."""
-        if selector.only_stacks and self.stack not in selector.only_stacks:
+        if not allows(selector.only_stacks, self.stack):
             return False
         if self.service_name and selector.service_name == self.service_name:
             return True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -23,13 +23,14 @@ from flota.client.addresses import TCP, address_of, machines_of
 from flota.client.files import read_file
 from flota.client.lines import multiline
 from flota.model.command_lines import shell_words
+from flota.model.stack_names import covers, is_prefix
 from flota.specs.syntax.pairs import join_fields
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.serialization.pkcs12 import PKCS12PrivateKeyTypes
     from google.protobuf.duration_pb2 import Duration
 
-    from flota.v1.users_pb2 import CreateUserResponse, User
+    from flota.v1.users_pb2 import CreateUserResponse, Quota, User
 
 ROLES = ("viewer", "operator", "admin")
 _COLUMNS = (
@@ -39,9 +40,10 @@ _COLUMNS = (
     Column("Created", "CREATED"),
     Column("Expires", "EXPIRES"),
 )
+_QUOTA_COLUMNS = (Column("CPUs", "CPUS"), Column("Memory", "MEMORY"))
 _LAZY = {
     "invite": Lazy("flota.cli.commands.user_invite", "invite", "Invite a user to generate a key on their own machine"),
-    "update": Lazy("flota.cli.commands.user_invite", "update", "Change a user's role and stacks"),
+    "update": Lazy("flota.cli.commands.user_invite", "update", "Change a user's role, stacks and quota"),
     "create": Lazy("flota.cli.commands.user", "create", "Create a user, with a certificate"),
     "credentials": Lazy("flota.cli.commands.user", "credentials", "Print a new value of FLOTA_CREDENTIALS, for CI"),
     "ls": Lazy("flota.cli.commands.user", "ls", "List the users"),
@@ -66,6 +68,65 @@ manager_option = click.option(
     callback=_managers,
     help="Additional address at which the user can reach a manager.",
 )
+
+
+max_cpus_option = click.option(
+    "--max-cpus", metavar="CPUS", help="CPUs that an operator's stacks may reserve together (0: no limit)."
+)
+max_memory_option = click.option(
+    "--max-memory", metavar="SIZE", help="Memory that an operator's stacks may reserve together (0: no limit)."
+)
+
+
+def quota_of(max_cpus: str | None, max_memory: str | None) -> Quota:
+    """The values of --max-cpus and --max-memory. Raises BadFlag."""
+    from flota.specs.errors import BadValue
+    from flota.specs.syntax.units import parse_cpus, parse_size
+    from flota.v1.users_pb2 import Quota
+
+    def amount(flag: str, parse: Callable[[str], int], text: str | None) -> int | None:
+        try:
+            return None if text is None else parse(text)
+        except BadValue as error:
+            raise BadFlag(error.of(flag)) from None
+
+    return Quota(
+        nano_cpus=amount("--max-cpus", parse_cpus, max_cpus),
+        memory_bytes=amount("--max-memory", parse_size, max_memory),
+    )
+
+
+def check_quota_kept(user: User, asked: Quota) -> None:
+    """Raise CommandFailed if the leader has ignored the quota."""
+    from flota.model import features
+
+    if (asked.nano_cpus or asked.memory_bytes) and not user.HasField("quota"):
+        raise CommandFailed(f"user {user.name} exists without a quota: {features.refusal(None, features.QUOTAS)}")
+
+
+def quota_fields(cap: Quota, reserved: Quota) -> dict[str, str]:
+    """The use of each amount that has a cap, as in `1.5 of 4`."""
+    from flota.specs.syntax.units import format_cpus, format_size
+
+    cpus = f"{format_cpus(reserved.nano_cpus)} of {format_cpus(cap.nano_cpus)}"
+    memory = f"{format_size(reserved.memory_bytes)} of {format_size(cap.memory_bytes)}"
+    return {"CPUs": cpus if cap.nano_cpus else "", "Memory": memory if cap.memory_bytes else ""}
+
+
+async def covered_stacks(session: Session, entries: Iterable[str]) -> list[str]:
+    """Return a line for each prefix that names its existing stacks: `pr*` also covers production."""
+    from flota.specs.ownership import STACK
+    from flota.v1.control_pb2 import ListServicesRequest
+
+    if not (prefixes := sorted(set(filter(is_prefix, entries)))):
+        return []
+    services = (await session.control.ListServices(ListServicesRequest())).services
+    existing = sorted({service.spec.annotations.labels.get(STACK, "") for service in services})
+    covered = {prefix: ", ".join(stack for stack in existing if covers([prefix], stack)) for prefix in prefixes}
+    return [
+        f"{prefix} covers {f'these existing stacks: {names}' if names else 'no existing stack'}"
+        for prefix, names in covered.items()
+    ]
 
 
 def managers_for_others(session: Session, given: Iterable[str], advertised: Iterable[str]) -> tuple[str, ...]:
@@ -97,6 +158,7 @@ def user() -> None:
         "flota user create ann --role operator",
         "flota user create ben --role operator --stack shop",
         "flota user create deploy --role operator --stack shop --ci",
+        "flota user create previews --role operator --stack 'pr-*' --max-cpus 4 --max-memory 8G --ci",
         "flota user create ann --role viewer --browser",
         "flota user create ann --role viewer --request ann.csr certificates/ann",
         "flota user create ann --role admin && FLOTA_CERT_PATH=ann flota --host tcp://manager1 node ls",
@@ -108,9 +170,11 @@ def user() -> None:
     "stacks",
     multiple=True,
     metavar="NAME",
-    help="Stack that an operator may change (all).",
+    help="Stack that an operator may change, or a prefix as in 'pr-*' (all).",
     shell_complete=completion.stacks,
 )
+@max_cpus_option
+@max_memory_option
 @click.option(
     "--request",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -131,6 +195,8 @@ async def create(
     directory: Path | None,
     role: str,
     stacks: tuple[str, ...],
+    max_cpus: str | None,
+    max_memory: str | None,
     request: Path | None,
     browser: bool,
     ci: bool,
@@ -153,9 +219,13 @@ async def create(
     csr, key = _asked(request) if request is not None else create_request()
     wanted = UserRole.Value(f"USER_ROLE_{role.upper()}")
     life = duration_of(expires or (_LIFE_FOR_CI if ci else None))
+    quota, covered = quota_of(max_cpus, max_memory), await covered_stacks(session, stacks)
     answer = await session.users.CreateUser(
-        CreateUserRequest(name=name, role=wanted, csr=csr, stacks=stacks, life=life)
+        CreateUserRequest(name=name, role=wanted, csr=csr, stacks=stacks, life=life, quota=quota)
     )
+    check_quota_kept(answer.user, quota)
+    for line in covered:
+        echo(line, err=True)
     if ci:
         _print_credentials(session, managers, answer, key)
         return
@@ -247,10 +317,10 @@ def _write(place: Path, files: dict[str, bytes]) -> None:
 @quiet_option()
 @with_session
 async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
-    """List the users."""
+    """List the users, with the use of their quotas."""
     from flota.v1.users_pb2 import ListUsersRequest, UserRole
 
-    users = (await session.users.ListUsers(ListUsersRequest())).users
+    answer = await session.users.ListUsers(ListUsersRequest())
     rows = [
         {
             "Name": user.name,
@@ -258,7 +328,10 @@ async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) 
             "Stacks": ", ".join(user.stacks),
             "Created": f"{user.created_at.ToDatetime():%Y-%m-%d}",
             "Expires": _end(user),
+            **quota_fields(user.quota, answer.reserved[user.name]),
         }
-        for user in users
+        for user in answer.users
     ]
-    print_rows(_COLUMNS, filters.rows(rows), form, quiet, key="Name")
+    has_quotas = any(user.HasField("quota") for user in answer.users)
+    columns = (*_COLUMNS, *_QUOTA_COLUMNS) if has_quotas or form not in (None, "table") else _COLUMNS
+    print_rows(columns, filters.rows(rows), form, quiet, key="Name")

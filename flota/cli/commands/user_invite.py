@@ -7,7 +7,17 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
-from flota.cli.commands.user import ROLES, duration_of, manager_option, managers_for_others
+from flota.cli.commands.user import (
+    ROLES,
+    check_quota_kept,
+    covered_stacks,
+    duration_of,
+    manager_option,
+    managers_for_others,
+    max_cpus_option,
+    max_memory_option,
+    quota_of,
+)
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
@@ -37,7 +47,7 @@ def _role(word: str | None) -> UserRole.ValueType:
     "stacks",
     multiple=True,
     metavar="NAME",
-    help="Stack that an operator may change (all).",
+    help="Stack that an operator may change, or a prefix as in 'pr-*' (all).",
     shell_complete=completion.stacks,
 )
 @click.option("--expires", metavar="DURATION", help="How long the invitation can be accepted (1h; at most 168h).")
@@ -62,7 +72,10 @@ async def invite(
     from flota.v1.users_pb2 import InviteUserRequest
 
     request = InviteUserRequest(name=name, role=_role(role), stacks=stacks, life=duration_of(expires))
+    covered = await covered_stacks(session, stacks)
     answer = await session.users.InviteUser(request)
+    for line in covered:
+        echo(line, err=True)
     click.echo(Invitation(answer.root_digest, answer.secret, managers_for_others(session, managers, answer.managers)))
     end = f"{answer.user.invitation.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC"
     echo(f"Send it to {name} alone. It works once, until {end}: flota context add NAME INVITATION", err=True)
@@ -76,6 +89,7 @@ async def invite(
         "flota user update ann --role admin",
         "flota user update ben --stack-add blog --stack-rm shop",
         "flota user update ben --all-stacks",
+        "flota user update previews --max-cpus 6",
     ],
 )
 @click.option("--role", type=click.Choice(ROLES), help="Role of the user.")
@@ -84,7 +98,7 @@ async def invite(
     "stacks",
     multiple=True,
     metavar="NAME",
-    help="Limit an operator to exactly these stacks.",
+    help="Limit an operator to exactly these stacks or prefixes.",
     shell_complete=completion.stacks,
 )
 @click.option(
@@ -102,6 +116,8 @@ async def invite(
     shell_complete=completion.stacks,
 )
 @click.option("--all-stacks", is_flag=True, help="Let an operator change all stacks.")
+@max_cpus_option
+@max_memory_option
 @click.argument("name", shell_complete=completion.users)
 @with_session
 async def update(
@@ -112,18 +128,26 @@ async def update(
     stack_add: tuple[str, ...],
     stack_rm: tuple[str, ...],
     all_stacks: bool,
+    max_cpus: str | None,
+    max_memory: str | None,
 ) -> None:
-    """Change a user's role and stacks. The change applies at once, also to existing certificates."""
+    """Change a user's role, stacks and quota. The change applies at once, also to existing certificates."""
     from flota.v1.users_pb2 import UpdateUserRequest
 
-    if not (role or stacks or stack_add or stack_rm or all_stacks):
-        raise BadFlag("nothing to change: --role, --stack, --stack-add, --stack-rm or --all-stacks is needed")
+    quota = quota_of(max_cpus, max_memory)
+    if not (role or stacks or stack_add or stack_rm or all_stacks or quota.ListFields()):
+        flags = "--role, --stack, --stack-add, --stack-rm, --all-stacks, --max-cpus or --max-memory"
+        raise BadFlag(f"nothing to change: {flags} is needed")
     if sum(map(bool, (stacks, stack_add or stack_rm, all_stacks))) > 1:
         raise BadFlag("--stack, --all-stacks and --stack-add or --stack-rm exclude each other")
-    request = UpdateUserRequest(name=name, role=_role(role), all_stacks=all_stacks, stacks=stacks)
+    request = UpdateUserRequest(name=name, role=_role(role), all_stacks=all_stacks, stacks=stacks, quota=quota)
     request.add_stacks.extend(stack_add)
     request.remove_stacks.extend(stack_rm)
+    covered = await covered_stacks(session, (*stacks, *stack_add))
     user = (await session.users.UpdateUser(request)).user
+    check_quota_kept(user, quota)
     echo(name)
+    for line in covered:
+        echo(line, err=True)
     if user.role == _role("operator") and not (user.stacks or all_stacks):
         session.warn(f"{name} may change all stacks; --stack limits that")

@@ -28,6 +28,8 @@ async def whoami(session: Session, form: str | None) -> None:
     lines.field("User", shape["User"])
     lines.field("Role", shape["Role"])
     lines.some("Stacks", ", ".join(shape["Stacks"]) or ("all" if shape["Role"] == "operator" else ""))
+    lines.some("Reserved CPUs", shape["CPUs"])
+    lines.some("Reserved memory", shape["Memory"])
     lines.some("Certificate ends", shape["Expires"])
     lines.some("Context", shape["Context"])
     lines.field("Host", shape["Host"])
@@ -36,11 +38,12 @@ async def whoami(session: Session, form: str | None) -> None:
 
 
 async def caller_shape(session: Session) -> dict[str, Any]:
+    from flota.cli.commands.user import quota_fields
     from flota.v1.control_pb2 import GetClusterRequest
     from flota.v1.users_pb2 import GetCallerRequest, UserRole
 
     context, tunnel = session.target.context, session.tunnel
-    shape: dict[str, Any] = {"User": "root", "Role": "admin", "Stacks": [], "Expires": ""}
+    shape: dict[str, Any] = {"User": "root", "Role": "admin", "Stacks": [], "CPUs": "", "Memory": "", "Expires": ""}
     shape |= {"Context": context.name if context else "", "Host": f"ssh://{tunnel.machine}" if tunnel else session.host}
     if not session.remote:
         return shape | {"ClusterID": (await session.control.GetCluster(GetClusterRequest())).cluster.id}
@@ -48,5 +51,6 @@ async def caller_shape(session: Session) -> dict[str, Any]:
     if answer.HasField("user"):
         role = UserRole.Name(answer.user.role).removeprefix("USER_ROLE_").lower()
         shape |= {"User": answer.user.name, "Role": role, "Stacks": list(answer.user.stacks)}
+        shape |= quota_fields(answer.user.quota, answer.reserved)
         shape["Expires"] = f"{answer.expires_at.ToDatetime():%Y-%m-%dT%H:%M:%SZ}"
     return shape | {"ClusterID": answer.cluster_id}

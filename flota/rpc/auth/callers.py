@@ -39,8 +39,10 @@ class Caller:
     user: str = ""
     serial: str = ""
     user_role: "UserRole.ValueType" = UserRole.USER_ROLE_UNSPECIFIED
-    # The stacks that an operator may change; empty = all.
+    # The stacks that an operator may change, as entries of model/stack_names.py; empty = all.
     stacks: frozenset[str] = frozenset()
+    # Whether `stacks` was narrowed to those whose objects one stack may use.
+    is_narrowed: bool = False
     # For a local caller that uses a mount of Docker's socket: "service NAME" or "container NAME". It grants nothing.
     workload: str = ""
     # Whether a webhook acts for the caller. It grants nothing.

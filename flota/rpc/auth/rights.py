@@ -8,6 +8,7 @@ whether its object belongs to one of the user's stacks (manager/access/, manager
 from collections.abc import Mapping
 
 from flota.model.error_reasons import Reason
+from flota.model.stack_names import allows, includes
 from flota.rpc.auth.callers import Caller, UserRemoved
 from flota.rpc.call_names import action_of
 from flota.rpc.contract import Method
@@ -122,7 +123,7 @@ def check_call(method: Method, caller: Caller) -> None:
 
 def may_read_logs(caller: Caller, stack: str) -> bool:
     """Whether the caller may read the logs of `stack`. An empty name means tasks outside any stack."""
-    return not caller.stacks or stack in caller.stacks
+    return allows(caller.stacks, stack)
 
 
 def check_logs(caller: Caller, stack: str, what: str) -> None:
@@ -136,7 +137,9 @@ def check_logs(caller: Caller, stack: str, what: str) -> None:
 
 def check_rights_kept(before: Caller, now: Caller) -> None:
     """Raises PermissionDenied if a user has lost a role or a stack since `before`."""
-    has_fewer_stacks = bool(now.stacks) and not (before.stacks and before.stacks <= now.stacks)
+    has_fewer_stacks = bool(now.stacks) and not (
+        before.stacks and all(includes(now.stacks, one) for one in before.stacks)
+    )
     if now.user_role < before.user_role or has_fewer_stacks:
         raise PermissionDenied(f"the rights of user {now.user} were reduced: connect again")
 

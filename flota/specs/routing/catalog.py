@@ -14,10 +14,11 @@ from typing import TypeVar
 
 from flota.model.routes.certified_hosts import is_internal, is_ordered
 from flota.model.routes.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
+from flota.model.stack_names import covers, reach_of
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.definitions import read_file
-from flota.specs.sharing import shared_with
+from flota.specs.sharing import is_shared, shared_with
 from flota.specs.sort_keys import creation_order
 from flota.specs.syntax.traefik import Sections, is_enabled, is_traefik, sections, takes_labels, traefik_labels
 from flota.specs.versions import (
@@ -70,7 +71,7 @@ class Scope:
         if (limit := self.limits.get(f"{kind} {name}")) is None:
             return True
         stacks = limit.split(",")
-        return source.stack in stacks or not source.shared_with.isdisjoint(("*", *stacks))
+        return source.stack in stacks or any(is_shared(source.shared_with, stack) for stack in stacks)
 
 
 @dataclass(frozen=True)
@@ -205,9 +206,9 @@ class Catalog:
         They may if `source` is shared with the service's stack, or if every operator of the source's stack also
         operates the service's stack. Without this rule, an operator could change the access rules of a foreign stack.
         """
-        if source.shared_with & {"*", user.stack}:
+        if is_shared(source.shared_with, user.stack):
             return True
-        return all(user.stack in stacks for stacks in self._teams if source.stack in stacks)
+        return all(user.stack in reach_of(team, source.stack) for team in self._teams if covers(team, source.stack))
 
     def in_file(self, user: Source, kind: str, name: str) -> Definition | None:
         """Look up a definition in the configs. Prefers a config of the service's own stack, then the newest."""

@@ -16,7 +16,7 @@ from flota.base.background import cancel, until_any_set
 from flota.integrations.git import GitError, fault_of
 from flota.manager.access.image_rights import shared_images
 from flota.manager.access.owners import caller_of
-from flota.manager.access.permissions import check_stack, is_admin
+from flota.manager.access.permissions import acting_for, check_stack, is_admin
 from flota.manager.clock import seconds, timestamp
 from flota.manager.controllers.git_sync import commits, decisions
 from flota.manager.controllers.git_sync.decisions import Step
@@ -233,7 +233,7 @@ class StackSyncer:
         request.env_file_values = status.env_file_values
         request.pulls = status.applies_all
         request.is_admin = is_admin(op.caller_in(tx))
-        if stacks := op.caller_in(tx).stacks:
+        if stacks := acting_for(op.caller_in(tx), stack.name).stacks:
             request.image_stacks.extend(sorted(stacks))
             request.shared_images.update({key: ",".join(by) for key, by in shared_images(tx, stacks).items()})
         request.checks_variables = status.checks_variables or not status.commit

@@ -7,7 +7,7 @@ stack has not changed since planning. Batches without a run have no effect, and 
 import asyncio
 import copy
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -86,6 +86,8 @@ class Submission:
     inputs: CommitInputs = field(default_factory=CommitInputs)
     # Whether the plan changes nothing.
     _is_idle: bool = field(default=False, init=False)
+    # Whether the stack returns to a revision.
+    _goes_back: bool = field(default=False, init=False)
     # None unless the request comes from files.
     _explicit_restarts: Sequence[str] | None = field(default=None, init=False)
     _external_secrets: Sequence[str] | None = field(default=None, init=False)
@@ -109,7 +111,7 @@ class Submission:
         check = await self._check_inputs(planned)
         run.suppliers.extend(sorted(check.suppliers))
         self._is_idle = not planned.plan.changes
-        goes_back = given.WhichOneof("desired") == "revision"
+        goes_back = self._goes_back = given.WhichOneof("desired") == "revision"
         if not goes_back:
             names = {spec.annotations.name for spec in planned.stack.services}
             self._explicit_restarts = sorted(names.intersection(planned.stack.explicit_restarts))
@@ -335,8 +337,9 @@ class Submission:
         stack_volumes.record(tx, stack, self._past_mounts, self._new_mounts)
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)
-        (tx.create if stored is None else tx.update)(stack)
-        tx.create(run)
+        with nullcontext() if self._goes_back else self.op.within_quota(tx):
+            (tx.create if stored is None else tx.update)(stack)
+            tx.create(run)
         return True
 
     async def _discard(self, batch_ids: Sequence[str]) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+from flota.manager.access import quotas
 from flota.manager.access.permissions import is_admin, may_read_secret
 from flota.manager.controllers.stacks import file_guard, network_modes, rotations
 from flota.manager.controllers.stacks.added_names import withhold_names
@@ -355,9 +356,25 @@ async def first_refusal(tx: Transaction, op: Operation, changes: Sequence[StackC
             if not change.may_fail or isinstance(error, PermissionDenied):
                 return Refusal(change.kind, change.name, error)
         await asyncio.sleep(0)
+    if any(change.goes_back for change in changes):
+        return None
     # This is judged last, because a later service may be the single writer that the replicas follow.
-    for before, after in () if any(change.goes_back for change in changes) else changes_in(tx):
+    for before, after in changes_in(tx):
         if after is not None and (why := shared_volumes.refusal(before, after, tx)):
             return Refusal("service", after.spec.annotations.name, FailedPrecondition(why))
         await asyncio.sleep(0)
+    return await _refusal_by_quota(tx, op)
+
+
+async def _refusal_by_quota(tx: Transaction, op: Operation) -> Refusal | None:
+    """Judge the trial's changes together, because one service may take the room that another gives up."""
+    if (user := quotas.capped_user(tx, op.caller_in(tx).user)) is None:
+        return None
+    try:
+        quotas.check_raise(user, quotas.reserved_by(await op.trial(), user), quotas.reserved_by(tx, user))
+    except FailedPrecondition as error:
+        for before, after in changes_in(tx):
+            had = quotas.of_spec(tx, before.spec) if before is not None else quotas.Amounts()
+            if after is not None and quotas.of_spec(tx, after.spec) - had:
+                return Refusal("service", after.spec.annotations.name, error)
     return None

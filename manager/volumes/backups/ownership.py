@@ -2,10 +2,11 @@
 
 from collections.abc import Iterable, Mapping
 
-from flota.manager.access.permissions import is_shared_with, known_stacks, stack_by_prefix, stack_of
+from flota.manager.access.permissions import is_shared_with, known_stacks, stack_of
 from flota.manager.homes.states.lineages import reported
 from flota.manager.store import ReadTables
 from flota.manager.volumes.backups.series import is_share
+from flota.model.stack_names import covers, stack_by_prefix
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import STACK
 from flota.specs.volumes.lineage import created_at_of
@@ -25,7 +26,7 @@ def check_readers(
     """
     operated = {stack for cluster in tables.clusters for user in cluster.users.values() for stack in user.stacks}
     for annotations in (service.spec.annotations for service in services):
-        if (stack := stack_of(annotations)) not in operated:
+        if not covers(operated, stack := stack_of(annotations)):
             continue
         for volume, backup in backups.items():
             owner = backup.labels.get(STACK) or stack_by_prefix(volume, known_stacks(tables))

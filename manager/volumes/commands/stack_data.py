@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from flota.manager.access.permissions import check_stack, known_stacks, may_change, stack_by_prefix, stack_of
+from flota.manager.access.permissions import check_stack, known_stacks, may_change, stack_of
 from flota.manager.homes.placement import stack_volumes
 from flota.manager.homes.placement.stack_volumes import Mounts, matches, volume_of
 from flota.manager.homes.placement.users import uses_on_any_node
@@ -17,6 +17,7 @@ from flota.manager.operations.in_use import described, of_services, uses_of
 from flota.manager.store import Store
 from flota.model.command_lines import shell_words
 from flota.model.ids import ID_LENGTH
+from flota.model.stack_names import stack_by_prefix
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.node_names import node_name

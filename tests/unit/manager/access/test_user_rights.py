@@ -38,7 +38,7 @@ async def test_an_update_applies_to_the_certificate_in_use(team, change, role, s
     [
         ({"remove_stacks": ["shop"]}, "would have no stack left"),
         ({"remove_stacks": ["shpo"]}, "is not limited to it"),
-        ({"stacks": [""]}, "a name is needed"),
+        ({"stacks": [""]}, "name is needed"),
         ({"all_stacks": True, "stacks": ["blog"]}, "exclude each other"),
         ({"all_stacks": True, "remove_stacks": ["shop"]}, "exclude each other"),
         ({"stacks": ["blog"], "add_stacks": ["bank"]}, "exclude each other"),
