@@ -106,7 +106,7 @@ class Authorization:
         elif known is not None:
             parameters["account"] = known.user
             headers["Authorization"] = f"Basic {known.basic}"
-        async with login.sending(self._failures) if login else nullcontext():
+        async with login.sending(self._failures, for_token=True) if login else nullcontext():
             status, body, wait = await self._ask(asked["realm"], parameters, headers, exchange)
             if login and (status in _REFUSED or (status == 429 and not 0 < wait <= MAX_RETRY_AFTER)):
                 raise login.refused(self._failures, status, body, wait)

@@ -61,6 +61,8 @@ class Registries:
             repository = await asyncio.to_thread(_for_pulling)
             endpoints = await self._endpoints(name)
             async with AsyncExitStack() as stack:
+                if known and is_lookup:
+                    stack.callback(self._refused.renew, name.host, known)
                 yield repository(
                     name, endpoints, known, login, self._limit, self._threads, stack, self._stored, self._cache
                 )

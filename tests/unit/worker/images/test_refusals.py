@@ -5,6 +5,7 @@ import base64
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -90,6 +91,26 @@ async def test_lookups_of_private_images_stop_at_the_first_refusal(store, hub, u
     lookups = [store.resolve(hub.name(f"private{number}"), AUTH) for number in range(5)]
     errors = await asyncio.gather(*lookups, return_exceptions=True)
     assert all(isinstance(error, PullRefused) and f"private{n}" in str(error) for n, error in enumerate(errors))
+    assert hub.logins == 1
+
+
+async def test_a_long_command_sends_a_stale_login_once_and_a_later_one_tries_it_again(store, hub, monkeypatch) -> None:
+    hub.status, now = 401, 1.0
+    monkeypatch.setattr(refused_logins, "REMEMBERED", 10)
+    monkeypatch.setattr(refused_logins, "time", SimpleNamespace(monotonic=lambda: now))
+    for number in range(4):
+        await store.resolve(hub.name(f"public{number}"), AUTH)
+        now += 4
+    assert hub.logins == 1
+    now += 10
+    await store.resolve(hub.name("public"), AUTH)
+    assert hub.logins == 2
+
+
+async def test_lookups_wait_for_a_slow_token_server_longer_than_for_a_repository(store, hub, monkeypatch) -> None:
+    hub.status = 401
+    monkeypatch.setattr(refused_logins, "_MAX_WAIT", 0)
+    await asyncio.gather(*(store.resolve(hub.name(f"public{number}"), AUTH) for number in range(5)))
     assert hub.logins == 1
 
 
