@@ -48,7 +48,7 @@ IMAGE_CONFIG = {
 def read_json(data: bytes | str, shape: Any = None) -> Any:
     """Parse untrusted JSON, and spell its keys as `shape` does. Raises ValueError. The caller checks the types."""
     try:
-        return _shaped(json.loads(data), shape)
+        return shaped(json.loads(data), shape)
     except RecursionError:
         raise ValueError("lists or objects are nested too deeply") from None
 
@@ -58,16 +58,17 @@ def folded(struct: Mapping[str, Any]) -> dict[str, Any]:
     return {key.casefold(): value for key, value in struct.items() if value is not None}
 
 
-def _shaped(value: Any, shape: Any) -> Any:
+def shaped(value: Any, shape: Any) -> Any:
+    """Return a parsed value with its keys spelled as `shape` does."""
     if value is None:
         # A list or map keeps a null item, as the zero value of its type.
         return None if shape is None else type(shape)()
     if isinstance(shape, list) and isinstance(value, list):
-        return [_shaped(item, shape[0]) for item in value]
+        return [shaped(item, shape[0]) for item in value]
     if not isinstance(shape, dict) or not isinstance(value, dict):
         return value
     if ANY_KEY in shape:
-        return {key: _shaped(item, shape[ANY_KEY]) for key, item in value.items()}
+        return {key: shaped(item, shape[ANY_KEY]) for key, item in value.items()}
     names, fields = {name.casefold(): name for name in shape}, folded(value)
     unknown = {key: item for key, item in value.items() if key.casefold() not in names}
-    return {names[key]: _shaped(item, shape[names[key]]) for key, item in fields.items() if key in names} | unknown
+    return {names[key]: shaped(item, shape[names[key]]) for key, item in fields.items() if key in names} | unknown

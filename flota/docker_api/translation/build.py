@@ -151,7 +151,7 @@ def _texts(name: str, text: str) -> dict[str, str]:
 
 def _object(name: str, text: str | bytes) -> Fields:
     try:
-        return Fields(parse_json(text or "{}"), name)
+        return Fields(parse_json(text or "{}"), name, is_map=True)
     except ValueError:
         raise InvalidArgument.of(name, str(text), "a JSON object is needed") from None
 

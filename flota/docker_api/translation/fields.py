@@ -1,7 +1,6 @@
-"""Reads JSON objects by the rules of Go's encoding/json.
+"""Typed access to the JSON of requests, which flota/model/go_json.py reads.
 
-null counts as absent, names are case-insensitive, and unknown fields are ignored. The error for a wrong type states the
-field's path, its value and the expected type.
+Unknown fields are ignored. The error for a wrong type states the field's path, its value and the expected type.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 
-from flota.model.go_json import folded, read_json
+from flota.model.go_json import ANY_KEY, folded, read_json, shaped
 from flota.rpc.errors import InvalidArgument
 from flota.specs.enum_names import words
 from flota.specs.syntax.units import duration_message
@@ -42,13 +41,14 @@ def parse_json(text: str | bytes) -> Any:
 class Fields:
     """A JSON object with typed accessors. Each accessor raises InvalidArgument for a wrong type."""
 
-    def __init__(self, value: Any, path: str = "") -> None:
+    def __init__(self, value: Any, path: str = "", *, is_map: bool = False) -> None:
         if value is None:
             value = {}
         if not isinstance(value, dict):
             raise InvalidArgument.of(path or "request", _short(value), "a JSON object is needed")
         self.path = path
         self._values: dict[str, Any] = value
+        self._is_map = is_map
         self._folded: dict[str, Any] | None = None
 
     def __bool__(self) -> bool:
@@ -64,9 +64,8 @@ class Fields:
 
     def raw(self, name: str) -> Any:
         """The value as received; None when absent."""
-        # The exact spelling comes first, because the object may be a map.
-        if name in self._values:
-            return self._values[name]
+        if self._is_map:
+            return self._values.get(name)
         if self._folded is None:
             self._folded = folded(self._values)
         return self._folded.get(name.casefold())
@@ -135,7 +134,7 @@ class Fields:
 
     def texts(self, name: str) -> list[str]:
         """A list of strings; empty when absent."""
-        values = self.items(name)
+        values: list[str] = shaped(self.items(name), [""])
         for position, value in enumerate(values):
             if not isinstance(value, str):
                 raise InvalidArgument.of(f"{self.at(name)}[{position}]", _short(value), "a string is needed")
@@ -143,7 +142,7 @@ class Fields:
 
     def labels(self, name: str) -> dict[str, str]:
         """An object of strings; empty when absent."""
-        values = self._typed(name, dict, "an object of strings", {})
+        values: dict[str, str] = shaped(self._typed(name, dict, "an object of strings", {}), {ANY_KEY: ""})
         for key, value in values.items():
             if not isinstance(value, str):
                 raise InvalidArgument.of(_below(self.at(name), key), _short(value), "a string is needed")
@@ -152,6 +151,10 @@ class Fields:
     def part(self, name: str) -> Fields:
         """A nested object; empty when absent."""
         return Fields(self.raw(name), self.at(name))
+
+    def mapping(self, name: str) -> Fields:
+        """A nested map, whose keys keep their case; empty when absent."""
+        return Fields(self.raw(name), self.at(name), is_map=True)
 
     def parts(self, name: str) -> list[Fields]:
         """A list of objects; empty when absent."""

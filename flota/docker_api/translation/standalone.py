@@ -103,7 +103,7 @@ def _check_shared_network(given: Fields, host: Fields) -> None:
         "container type network can't be used with links": host.texts("Links"),
         "dns and the network mode": host.texts("Dns"),
         "custom host-to-IP mapping and the network mode": host.texts("ExtraHosts"),
-        "port publishing and the container type network mode": host.part("PortBindings")
+        "port publishing and the container type network mode": host.mapping("PortBindings")
         or host.flag("PublishAllPorts"),
         "port exposing and the container type network mode": given.part("ExposedPorts").names(),
     }
@@ -295,7 +295,7 @@ def _endpoints(given: Fields, host: Fields) -> Iterator[tuple[str, Fields]]:
         yield mode, Fields({})
         return
     first = BRIDGE if mode in ("", "default") else mode
-    endpoints = given.part("NetworkingConfig").part("EndpointsConfig")
+    endpoints = given.part("NetworkingConfig").mapping("EndpointsConfig")
     names = [name for name in endpoints.names() if name != "default"]
     for name in [first, *(name for name in names if name != first)]:
         yield name, endpoints.part(name) if name in names else endpoints.part("default")

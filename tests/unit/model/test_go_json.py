@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from flota.docker_api.translation.fields import Fields
 from flota.model.go_json import IMAGE_CONFIG, read_json
 
 
@@ -19,6 +20,14 @@ from flota.model.go_json import IMAGE_CONFIG, read_json
 )
 def test_fields_match_in_any_case_and_keys_of_maps_keep_theirs(given: object, expected: object) -> None:
     assert read_json(json.dumps({"Config": given}), IMAGE_CONFIG) == {"config": expected}
+
+
+def test_requests_follow_the_same_rules() -> None:
+    given = Fields(
+        {"User": "root", "user": "1", "Dir": None, "dir": "/", "labels": {"a": None}, "Map": {"a": "1", "A": "2"}}
+    )
+    assert (given.text("User"), given.text("Dir"), given.labels("Labels")) == ("1", "/", {"a": ""})
+    assert [given.mapping("map").text(key) for key in "aA"] == ["1", "2"]
 
 
 def test_deep_nesting_is_a_value_error() -> None:
