@@ -2,8 +2,8 @@
 
 Mappings are merged key by key. Lists are concatenated without duplicates, but commands and health tests are replaced. A
 list item with an identity (a port, mount, secret, config, …) replaces the earlier item with the same identity. A port
-that is repeated without `x-allow` keeps the earlier allow list, and the settings of one subnet are merged. `!reset`
-removes a key, and `!override` replaces a whole value.
+that is repeated without `x-allow` keeps the earlier allow list, and a later list of subnets keeps only their earlier
+settings. `!reset` removes a key, and `!override` replaces a whole value.
 """
 
 from __future__ import annotations
@@ -45,11 +45,6 @@ def _port(port: Any) -> Hashable:
     return (None if address in _EVERYWHERE else address, *others)
 
 
-def _subnet(config: Any) -> Hashable:
-    subnet: str | None = config.get("subnet")
-    return subnet
-
-
 _KEYED: dict[str, _Key] = {
     "services.*.ports": _port,
     "services.*.volumes": lambda mount: mount["target"].rstrip("/"),
@@ -64,7 +59,6 @@ _KEYED: dict[str, _Key] = {
     "services.*.deploy.resources.reservations.generic_resources": lambda resource: resource[
         "discrete_resource_spec"
     ].get("kind"),
-    "networks.*.ipam.config": _subnet,
 }
 
 
@@ -104,6 +98,8 @@ def _merged_lists(base: Items, over: Items, pattern: str) -> Items:
     if pattern in _REPLACED:
         return over
     spend(VALUES, len(base), over.place)
+    if pattern == "networks.*.ipam.config":
+        return _subnets(base, over)
     key = _KEYED.get(pattern)
     return _appended(base, over) if key is None else _keyed(base, over, key)
 
@@ -130,7 +126,7 @@ def _keyed(base: Items, over: Items, key: _Key) -> Items:
             # With unsubstituted variables, an item may still be in its short form, which is then its key.
             name = each if isinstance(each, str) and key not in (_path, _device) else key(each)
             if name in positions:
-                made[positions[name]] = _replacement(made[positions[name]], each, key)
+                made[positions[name]] = _with_allow_list(made[positions[name]], each) if key is _port else each
                 made.places[positions[name]] = items.place_of(index)
             else:
                 positions[name] = len(made)
@@ -138,10 +134,12 @@ def _keyed(base: Items, over: Items, key: _Key) -> Items:
     return made
 
 
-def _replacement(base: Any, over: Any, key: _Key) -> Any:
-    if key is _subnet:
-        return merge(base, over, ("networks", "*", "ipam", "config"))
-    return _with_allow_list(base, over) if key is _port else over
+def _subnets(base: Items, over: Items) -> Items:
+    earlier = {config.get("subnet"): config for config in base}
+    for index, config in enumerate(over):
+        if (same := earlier.pop(config.get("subnet"), None)) is not None:
+            over[index] = merge(same, config, ("networks", "*", "ipam", "config"))
+    return over
 
 
 def _with_allow_list(base: Any, over: Any) -> Any:

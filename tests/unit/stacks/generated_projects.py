@@ -126,7 +126,16 @@ NETWORK = Some(
     internal=FLAG,
     attachable=FLAG,
     labels=PAIRS,
-    ipam={"config": listed({"subnet": "10.7.0.0/24", ...: Some(gateway="10.7.0.9", ip_range="10.7.0.0/25")})},
+    ipam={
+        "config": listed(
+            one_of(
+                *(
+                    {"subnet": f"10.{n}.0.0/24", ...: Some(gateway=f"10.{n}.0.9", ip_range=f"10.{n}.0.0/25")}
+                    for n in (7, 7, 8)
+                )
+            )
+        )
+    },
 )
 VOLUME = Some(name=one_of("first", "second"), labels=PAIRS, driver_opts=Some(type="tmpfs", device="tmpfs", o="size=1m"))
 CONTENT = {"file": one_of("a.env", "b.env"), ...: {"labels": Some(A=one_of("1", "2"), B="3")}}

@@ -106,6 +106,18 @@ def test_many_files_are_merged_one_after_the_other() -> None:
     assert made == {"dns": ["3.3.3.3"], "user": "d"}
 
 
+def test_a_later_file_replaces_the_subnets_and_keeps_the_settings_of_those_that_it_repeats() -> None:
+    loaded = project(
+        "services: {web: {image: x}}\n"
+        "networks: {n: {ipam: {config: [{subnet: 10.7.0.0/24}, {subnet: 10.8.0.0/24, gateway: 10.8.0.9}]}}}",
+        "networks: {n: {ipam: {config: [{subnet: 10.9.0.0/24}, {subnet: 10.8.0.0/24}]}}}",
+    )
+    assert plain(loaded.tree)["networks"]["n"]["ipam"]["config"] == [
+        {"subnet": "10.9.0.0/24"},
+        {"subnet": "10.8.0.0/24", "gateway": "10.8.0.9"},
+    ]
+
+
 def test_top_level_objects_are_merged_too() -> None:
     loaded = project(
         "services: {web: {image: x}}\nnetworks: {n: {labels: {a: 1}, ipam: {config: [{subnet: 10.0.0.0/24}]}}}\n"

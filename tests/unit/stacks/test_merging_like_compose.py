@@ -58,10 +58,6 @@ KNOWN_DIFFERENCES = {
         ["services: {a: {secrets: [s]}}", "services: {a: {secrets: [{source: s, target: s}]}}"],
         ("/services/a/secrets/1/source", None, "s"),
     ),
-    "a subnet is added": (
-        [f"networks: {{default: {{ipam: {{config: [{{subnet: 10.{n}.0.0/24}}]}}}}}}" for n in (7, 8)],
-        ("/networks/default/ipam/config/0/subnet", "10.7.0.0/24", "10.8.0.0/24"),
-    ),
 }
 
 
