@@ -54,9 +54,10 @@ def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
     former, files = deployed.source, [Source(FILE, text, _Completer(name, text, deployed).complete)]
     with without_files(_NO_FILES):
         project = load(files, former.folder or "/", {}, name=name, profiles=former.profiles)
-        for variable in unset_except(project.unset, variables_in(former.text)):
-            why = f"the variable {variable} has no value here: write the value ($$ is a dollar), {_USE_THE_COMMAND}"
-            raise ComposeError(why, FILE, project.unset[variable].line)
+        if unset := unset_except(project.unset, variables_in(former.text)):
+            why = "; ".join(f"the variable {variable} has no value here" for variable in unset)
+            remedy = f"write the value ($$ is a dollar), or ${{NAME:-}} for an empty one, {_USE_THE_COMMAND}"
+            raise ComposeError(f"{why}: {remedy}", FILE, project.unset[unset[0]].line)
         stack = translate(project, name)
     for spec in stack.services:
         if (running := deployed.existing.services.get(spec.annotations.name)) is not None:

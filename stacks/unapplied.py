@@ -6,10 +6,14 @@ was deployed with. Releases before 0.11.0 did not, so theirs are read from the r
 
 from __future__ import annotations
 
+import copy
+import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
+from flota.model.command_lines import shell_words
 from flota.model.networks.network_options import is_encrypted
 from flota.stacks.model import Stack, StackState
 from flota.stacks.records import unpack
@@ -21,13 +25,15 @@ VARIABLE, RUNTIME, SECCOMP, NETWORK, VOLUME = "variable", "runtime", "seccomp", 
 REMEDIES = {
     VARIABLE: "set each variable, or write ${NAME:-} to allow an empty value ($$ is a dollar)",
     RUNTIME: "remove runtime: to run the service without that isolation",
-    SECCOMP: "deploy as an admin, from a machine that has the profile, or remove it from security_opt",
+    SECCOMP: "deploy from a machine that has the profile, or remove it from security_opt; "
+    "if an earlier release has ignored it, an admin starts it with `flota service update --seccomp-profile FILE`",
     NETWORK: "name a new network that has the setting, so that the services move to it",
     VOLUME: "correct its name, create it with `flota volume create`, or remove `external: true`",
 }
 
 _COMMENT = re.compile(r"(?:^|\s)#.*")
 _WITHOUT_DEFAULT = re.compile(r"\$\$|\$(\w+)|\$\{(\w+)\}")
+_PROFILE_OPTION = re.compile(r"\bseccomp[:=](?!unconfined|builtin|default\b|\{)\S")
 _RUNTIME_KEY = re.compile(r"""\bruntime["']?:\s*["']?([\w.-]+)""")
 
 
@@ -97,7 +103,41 @@ def judge(stack: Stack, state: StackState, last: LastRevisions) -> Verdict:
         if (existing := state.networks.get(name := spec.annotations.name)) is not None:
             for setting in protections_of(spec) - protections_of(existing.spec):
                 entries[f"{NETWORK} {name} {setting}"] = f"network {name} exists, and cannot become {setting}"
-    return Verdict(entries, described({key: text for key, text in entries.items() if not last.had(key)}))
+    passing = set(filter(last.had, entries))
+    for service in stack.services:
+        key = f"{SECCOMP} {(name := service.annotations.name)}"
+        if _running_profile(name, state):
+            passing.discard(key)
+        elif service.task.container.seccomp_profile and last.had(key):
+            # The service has never run under it. An unchanged file must neither restart nor break the service.
+            entries[key] = f"service {name} still runs without its seccomp profile"
+            passing.add(key)
+    return Verdict(entries, described({key: text for key, text in entries.items() if key not in passing}))
+
+
+def settle_profiles(stack: Stack, state: StackState) -> list[str]:
+    """Leave out the profiles in `stack.unapplied`, and keep the text of those that run already. Returns warnings."""
+    warnings = []
+    stack.services = list(stack.services)
+    for index, spec in enumerate(stack.services):
+        name, wanted = spec.annotations.name, spec.task.container.seccomp_profile
+        running, gap = _running_profile(name, state), stack.unapplied.get(f"{SECCOMP} {name}")
+        if wanted and (gap or _is_same_json(wanted, running)):
+            stack.services[index] = copy.deepcopy(spec)
+            stack.services[index].task.container.seccomp_profile = running
+            command = f"flota service update --seccomp-profile FILE {shell_words(name)}"
+            warnings += [f"{gap}; to restart it with the profile, an admin runs: {command}"] if gap else []
+    return warnings
+
+
+def _running_profile(name: str, state: StackState) -> str:
+    return state.services[name].spec.task.container.seccomp_profile if name in state.services else ""
+
+
+def _is_same_json(text: str, other: str) -> bool:
+    with suppress(ValueError, RecursionError):
+        return bool(json.loads(text) == json.loads(other))
+    return False
 
 
 def protections_of(spec: NetworkSpec) -> set[str]:
@@ -118,13 +158,15 @@ def _keys_of(revision: StackRevision, stored: StoredRevision) -> Iterator[str]:
         if setting in stored.compose.text or not stored.compose.text:
             yield from (f"{NETWORK} {name} {setting}" for name in external)
     services = [spec.annotations.name for spec in revision.services]
-    for warning in revision.warnings:
-        yield from _warned_of(warning, revision.stack, services)
+    warned = [key for warning in revision.warnings for key in _warned_of(warning, revision.stack, services)]
+    yield from warned
     # A revision keeps only some warnings, and a deploy that has changed nothing renews only its source.
     source = _COMMENT.sub("", stored.compose.text)
     used = {plain or braced for plain, braced in _WITHOUT_DEFAULT.findall(source)}
     yield from (f"{VARIABLE} {name}" for name in used.difference(stored.compose.variables))
     yield from (f"{RUNTIME} {name} {value}" for value in set(_RUNTIME_KEY.findall(source)) for name in services)
+    if _PROFILE_OPTION.search(source) and SECCOMP not in map(kind_of, warned):
+        yield from (f"{SECCOMP} {name}" for name in services)
 
 
 def _warned_of(warning: str, stack: str, services: Sequence[str]) -> list[str]:

@@ -47,6 +47,7 @@ from flota.stacks.one_shots import run_once
 from flota.stacks.plan import DeployPlan, plan
 from flota.stacks.records import CONVERGED, stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
+from flota.stacks.unapplied import settle_profiles
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import DeployInput, StackChange
@@ -169,6 +170,7 @@ class _Planner:
         """Plan the deploy of files or of a commit."""
         await asyncio.to_thread(network_modes.check, self.stack, self.state, revisions(self.store, self.stack.name))
         refusal = await file_guard.judge(self.store, self.op, self.stack, self.state)
+        self.warnings += await asyncio.to_thread(settle_profiles, self.stack, self.state)
         resolution = rotations.resolve_external(self.store, self._caller, self.stack, self.state)
         rules = partial(plan, prune=prunes, since=since, undoes_additions=since is not None and since.undoes_drift)
         made = await self._plan(rules, replace(self.state, converts_to_jobs=True), resolution)

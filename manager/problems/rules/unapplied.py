@@ -2,6 +2,7 @@
 
 import asyncio
 
+from flota.manager.access.permissions import stack_of
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, Subject, View, each, whole_swarm
 from flota.manager.problems.rules.deploys import VARIABLE_UNSET
@@ -24,23 +25,25 @@ NOT_APPLIED = Code(
 @whole_swarm("stack_revision")
 async def unapplied_files(view: View) -> AsyncFindings:
     store = view.store
-    newest = [(stack, past[0]) async for stack in each(list(store.stacks)) if (past := revisions(store, stack.name))]
+    # A large stack has its revisions in configs, and no Stack object.
+    names = {stack_of(service.spec.annotations) async for service in each(list(store.services))} - {""}
+    newest = [(name, past[0]) async for name in each(sorted(names)) if (past := revisions(store, name))]
     if not newest:
         return
     unpacked = await asyncio.to_thread(
         lambda: [(unpack(one.content) or StackRevision()).unapplied for _, one in newest]
     )
-    for (stack, _), entries in zip(newest, unpacked, strict=True):
-        subject = Subject("stack", stack.name, stack.id, stack.name)
+    for (name, _), entries in zip(newest, unpacked, strict=True):
+        subject = Subject("stack", name, stack=name)
         for kind, remedy in REMEDIES.items():
             texts = sorted(text for key, text in entries.items() if kind_of(key) == kind)
             if not texts:
                 continue
-            fix = f"{remedy}; then deploy again; to see its files: flota stack history {shell_words(stack.name)}"
+            fix = f"{remedy}; then deploy again; to see its files: flota stack history {shell_words(name)}"
             if kind != VARIABLE:
-                text = f"stack {stack.name} is not what its files say: {'; '.join(texts)}"
+                text = f"stack {name} is not what its files say: {'; '.join(texts)}"
                 yield NOT_APPLIED.problem(subject, text, fix, part=kind)
-            elif store.followed_stacks.by_name(stack.name) is None:
+            elif store.followed_stacks.by_name(name) is None:
                 # The rule for followed stacks reports theirs.
-                text = f"stack {stack.name} runs with empty values: {'; '.join(texts)}"
+                text = f"stack {name} runs with empty values: {'; '.join(texts)}"
                 yield VARIABLE_UNSET.problem(subject, text, fix, part="variables")

@@ -9,9 +9,9 @@ from flota.manager.controllers.stacks import file_guard
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.planning import state_of
 from flota.rpc.errors import FailedPrecondition
-from flota.stacks.records import pack, unpack
+from flota.stacks.records import as_config, pack, unpack
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
-from flota.v1.stack_pb2 import DeployInput
+from flota.v1.stack_pb2 import DeployInput, StackRevision, StoredRevision
 from tests.simulation.orchestration.storage_plans import problems, report, swarm
 from tests.simulation.scenes import on_virtual_time
 
@@ -89,6 +89,23 @@ async def test_a_gap_of_the_last_revision_passes_and_is_a_problem_until_it_is_cl
         with pytest.raises(FailedPrecondition, match=refusal):
             await deploy(world, file(keys, top, version=3))
         await world.submit("RollbackStack", DeployInput(revision=2))
+
+
+@on_virtual_time
+async def test_a_gap_of_a_stack_that_a_client_deploys_is_a_problem():
+    async with swarm() as world:
+        await deploy(world, file())
+        revision = StackRevision(stack="shop", revision=2, unapplied={"runtime shop_db runsc": "no runsc"})
+        config = as_config(StoredRevision(stack="shop", number=2, content=pack(revision)))
+        config.id = "revision"
+
+        def as_client_leaves_it(tx):
+            tx.remove(tx.stack_revisions.by("stack", "shop")[0])
+            tx.remove(tx.stacks.by_name("shop"))
+            tx.create(config)
+
+        await world.store.update(as_client_leaves_it)
+        assert len(await problems(world, "file-not-applied")) == 1
 
 
 @on_virtual_time

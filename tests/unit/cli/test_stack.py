@@ -8,7 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from flota.manager.controllers.stacks.history import revisions
 from flota.manager.store.schema import KINDS
+from flota.stacks.model import Stack
+from flota.stacks.records import unpack
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -538,6 +541,34 @@ def test_lint(flota: Flota, tmp_path: Path) -> None:
         f"{wrong}:2:", f"{wrong}:3:", f"{wrong}:4:",
     ]  # fmt: skip
     assert flota("stack", "lint", "-c", str(good), "--ignore", "nope").status == 125
+
+
+@pytest.mark.usefixtures("either_engine")
+def test_a_profile_that_was_ignored_is_recorded_until_an_admin_starts_it(
+    working: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def gaps() -> list[str]:
+        return list(unpack(revisions(working.cluster.store, "shop")[0].content).unapplied)
+
+    def ignore_profile(stack: Stack, _: object) -> None:
+        stack.lists_unapplied = False
+        stack.warnings.append("security_opt: seccomp:a.json (web) is ignored: tasks have no such setting")
+
+    profile = tmp_path / "a.json"
+    profile.write_text('{"defaultAction": "SCMP_ACT_LOG"}')
+    path = write(tmp_path, "services: {web: {image: 'web:1', security_opt: ['seccomp:a.json']}}")
+    with monkeypatch.context() as patched:
+        patched.setattr("flota.stacks.translation.stack.add_protections", ignore_profile)
+        assert deploy(flota, path, "--detach").status == 0
+    again = deploy(flota, path, "--detach")
+    assert "Service shop_web is unchanged" in again.out
+    assert ("--seccomp-profile FILE shop_web" in again.err, gaps()) == (True, ["seccomp shop_web"])
+    assert flota("service", "update", "--detach", "--seccomp-profile", str(profile), "shop_web").status == 0
+    assert "Service shop_web is unchanged" in deploy(flota, path, "--detach").out
+    assert (working.cluster.service("shop_web").spec.task.container.seccomp_profile, gaps()) == (
+        profile.read_text(),
+        [],
+    )
 
 
 @pytest.mark.usefixtures("either_engine")

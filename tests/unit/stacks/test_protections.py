@@ -1,15 +1,16 @@
-"""Seccomp profiles of Compose files, and who may add one."""
+"""Seccomp profiles of Compose files, and when they start to apply."""
 
 import json
 
 import pytest
 
-from flota.manager.controllers.stacks.file_guard import withhold_profiles
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.editing import Deployed, read_edited
+from flota.stacks.model import StackState
 from flota.stacks.records import pack
 from flota.stacks.translation.stack import translate
-from flota.stacks.unapplied import LastRevisions
+from flota.stacks.unapplied import LastRevisions, judge, settle_profiles
+from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StackRevision, StackSource, StoredRevision
 
 PROFILE = {"defaultAction": "SCMP_ACT_ALLOW", "comment": "$HOME"}
@@ -52,10 +53,44 @@ def test_an_edit_keeps_the_deployed_profile_and_reads_no_other(tmp_path):
     assert list(read_edited("shop", FILE % "seccomp=./a.json", deployed).unapplied) == ["seccomp shop_db"]
 
 
-@pytest.mark.parametrize(("service", "profile"), [("db", None), ("web", PROFILE)])
-def test_an_operator_still_deploys_the_service_whose_profile_was_ignored(tmp_path, service, profile):
-    warning = f"compose.yml:1: security_opt: seccomp=a.json ({service}) is ignored: tasks have no such setting"
-    last = LastRevisions([StoredRevision(content=pack(StackRevision(stack="shop", warnings=[warning])))])
+def deployed_after_0_10(stack, warned_of="db", source="", running=""):
+    """Apply the verdict to `stack`, and return the refusal and the warnings."""
+    warning = f"compose.yml:1: security_opt: seccomp=a.json ({warned_of}) is ignored: tasks have no such setting"
+    service = Service(spec=stack.services[0])
+    service.spec.task.container.seccomp_profile = running
+    revision = StackRevision(stack="shop", services=[service.spec], warnings=[warning] if warned_of else [])
+    last = LastRevisions([StoredRevision(content=pack(revision), compose=StackSource(text=source))])
+    state = StackState(services={"shop_db": service})
+    stack.unapplied, refusal = judge(stack, state, last)
+    return refusal, settle_profiles(stack, state)
+
+
+@pytest.mark.parametrize(
+    ("warned_of", "source", "waits"),
+    [
+        ("db", "", True),
+        ("", "seccomp=a.json", True),
+        ("web", "seccomp=a.json", False),
+        ("", "seccomp:unconfined", False),
+    ],
+)
+def test_a_profile_that_was_ignored_does_not_start_by_surprise(tmp_path, warned_of, source, waits):
     stack = translated(tmp_path, "seccomp=a.json")
-    withhold_profiles(stack, last)
-    assert (profile_of(stack), bool(stack.unapplied)) == (profile, profile is None)
+    refusal, warnings = deployed_after_0_10(stack, warned_of, source)
+    assert (refusal, profile_of(stack), list(stack.unapplied)) == (
+        "",
+        None if waits else PROFILE,
+        ["seccomp shop_db"] * waits,
+    )
+    assert ["--seccomp-profile FILE shop_db" in warning for warning in warnings] == [True] * waits
+
+
+def test_a_profile_that_an_admin_has_started_stays_and_follows_its_file(tmp_path):
+    running = json.dumps(PROFILE, indent=2)
+    same = translated(tmp_path, "seccomp=a.json")
+    assert deployed_after_0_10(same, running=running) == ("", [])
+    assert (same.services[0].task.container.seccomp_profile, same.unapplied) == (running, {})
+    changed = translated(tmp_path, "seccomp=a.json", '{"defaultAction": "SCMP_ACT_LOG"}')
+    deployed_after_0_10(changed, running=running)
+    assert profile_of(changed) == {"defaultAction": "SCMP_ACT_LOG"}
+    assert "cannot read" in deployed_after_0_10(translated(tmp_path, "seccomp=none.json"), running=running)[0]

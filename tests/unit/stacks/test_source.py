@@ -115,6 +115,7 @@ def test_editing_the_source_gives_the_same_services_as_editing_the_original_file
         ("@db", "@other", "compose.yml:7: .* the variable PASSWORD"),
         ("replicas: 2", "replicas: '${TAG:-1}'", "the variable TAG"),
         ("- REGION", "- ZONE", "compose.yml:8: the variable ZONE has no value here"),
+        ("- REGION", "- A=${NEW}${OTHER}", "the variable OTHER has no value here: write the value"),
         ("- REGION", "- A=$NEW", "compose.yml:8: the variable NEW has no value here"),
         ("[web.env]", "[{path: absent.env, required: false}]", "cannot read .*absent.env"),
         (", profiles: [seed]", "", "services.seed.image: .* the variable TAG"),

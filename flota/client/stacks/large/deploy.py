@@ -99,6 +99,8 @@ async def _plan(
     if stack.restored is None:
         verdict = await judged(session, stack, existing)
         stack = replace(stack, unapplied=verdict.entries)
+        for warning in unapplied.settle_profiles(stack, existing):
+            session.warn(warning)
     tasks = await tasks_of(session, [service.id for service in existing.services.values()])
     wanted = Counter(task.service_id for task in tasks if is_wanted(task))
     existing.tasks = {name: wanted[service.id] for name, service in existing.services.items()}
@@ -139,6 +141,11 @@ def _with_untrusted_commands(stack: Stack, existing: StackState) -> set[str]:
         if is_any_different(by_names(live.spec, networks), spec, ["task"]):
             names.add(spec.annotations.name)
     return names
+
+
+def _gaps_of(content: bytes) -> set[str]:
+    revision = records.unpack(content)
+    return set(revision.unapplied if revision is not None else ())
 
 
 async def first_refusal(
@@ -287,6 +294,9 @@ class _Executor:
             return
         past = (await inventory(self._session, self._name)).revisions
         revision = records.next_revision(change.revision, past, records.summary_of(self._counted), wall_time())
+        if revision.id and _gaps_of(revision.content) != _gaps_of(past[0].content):
+            # A client cannot change a revision.
+            revision = records.next_revision(change.revision, past, "nothing changed", wall_time())
         self._revision_id = revision.id
         if not revision.id:
             request = api.CreateConfigRequest(spec=records.as_config(revision).spec)
