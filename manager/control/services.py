@@ -11,7 +11,7 @@ from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.data import ended_files
 from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import shared_volumes
-from flota.manager.operations import Operation, runs, services
+from flota.manager.operations import Operation, runs, services, update_controls
 from flota.manager.operations.git_sync import note_service_rollback
 from flota.manager.operations.lookup import candidates, find, matching
 from flota.manager.operations.registry_logins import ignored_login, stored_login
@@ -112,12 +112,12 @@ class Services(ControlBase):
 
     async def PauseUpdate(self, request: PauseUpdateRequest, context: Any) -> PauseUpdateResponse:
         """Pause a service's update. Raises NotFound, FailedPrecondition (no update in progress)."""
-        changed = await self._operate(lambda tx, op: services.pause_update(tx, op, request.service_id))
+        changed = await self._operate(lambda tx, op: update_controls.pause_update(tx, op, request.service_id))
         return PauseUpdateResponse(service=self._store.services.get(changed.id) or changed)
 
     async def ResumeUpdate(self, request: ResumeUpdateRequest, context: Any) -> ResumeUpdateResponse:
         """Resume a service's paused update. Raises NotFound, FailedPrecondition (no paused update)."""
-        changed = await self._operate(lambda tx, op: services.resume_update(tx, op, request.service_id))
+        changed = await self._operate(lambda tx, op: update_controls.resume_update(tx, op, request.service_id))
         return ResumeUpdateResponse(service=changed)
 
     async def RunService(self, request: RunServiceRequest, context: Any) -> RunServiceResponse:
@@ -128,7 +128,7 @@ class Services(ControlBase):
     async def PromoteUpdate(self, request: PromoteUpdateRequest, context: Any) -> PromoteUpdateResponse:
         """Accept a service's canary. Raises NotFound, FailedPrecondition (there is none)."""
         changed = await self._operate(
-            lambda tx, op: services.promote_update(tx, op, request.service_id, request.one_step)
+            lambda tx, op: update_controls.promote_update(tx, op, request.service_id, request.one_step)
         )
         return PromoteUpdateResponse(service=changed)
 

@@ -1,35 +1,22 @@
 """Create, update, roll back and remove services, inside a transaction. No function changes the spec it is given."""
 
-from collections.abc import Collection, Hashable
+from collections.abc import Collection
 from enum import Enum, auto
 
 from google.protobuf.duration_pb2 import Duration
 
 from flota.manager.access.fields import first_difference
-from flota.manager.access.image_rights import limit_images
 from flota.manager.access.owners import owner_of
-from flota.manager.access.permissions import adopt, check_stack, is_admin, stack_of
-from flota.manager.access.redaction import would_reveal
-from flota.manager.access.route_rights import limit_names
-from flota.manager.access.service_rights import check_service_change, may_change_service
-from flota.manager.access.traffic_rights import check_cluster_stays_reachable
-from flota.manager.access.volume_rights import label_new_volumes
+from flota.manager.access.permissions import stack_of
+from flota.manager.access.service_rights import may_change_service
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
-from flota.manager.homes.placement import shared_volumes
 from flota.manager.homes.placement.lost_writers import note_declared
 from flota.manager.operations import gate_status, runs, update_status
-from flota.manager.operations.admission import check_enforceable, check_known_to_all, check_ports_free
-from flota.manager.operations.backup_targets import require_targets
 from flota.manager.operations.image_volumes import check_files_kept, check_may_prune
 from flota.manager.operations.load import keep_scale, scale_rollback_target
-from flota.manager.operations.lookup import find
 from flota.manager.operations.lost_images import check_images_exist
-from flota.manager.operations.name_claims import claim_names
-from flota.manager.operations.networks import join_own_network
 from flota.manager.operations.operation import Operation, check_version
-from flota.manager.operations.references import resolve
-from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.registry_logins import keep_admins_login, login_for
 from flota.manager.operations.revisions import go_to, is_scaling, record, revision_of
 from flota.manager.operations.rollback_targets import (
@@ -41,10 +28,8 @@ from flota.manager.operations.rollback_targets import (
     standing_of,
 )
 from flota.manager.operations.rollbacks import has_unsigned_target
-from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
-from flota.manager.operations.signatures import check_signed
-from flota.manager.operations.slice_meaning import record_slice_meaning
+from flota.manager.operations.service_admission import admit, complete, service_to_change
 from flota.manager.operations.spec_limits import (
     check_size,
     check_templates_and_patterns,
@@ -56,37 +41,30 @@ from flota.manager.store import Transaction, tasks_of
 from flota.model import features
 from flota.model.error_reasons import Reason
 from flota.model.generated_names import made_up_name
-from flota.model.networks.port_ranges import port_ranges
-from flota.model.task_states import REPLICAS, is_wanted
-from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unsupported
-from flota.specs import passwords
+from flota.model.task_states import REPLICAS
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, mode_of, omits_defaults, with_defaults
 from flota.specs.networks.policy import inherit_allow
 from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_published_by_docker
 from flota.specs.ownership import HOOK_SERVICE
-from flota.specs.rollout.canaries import comparison
 from flota.specs.rollout.followed_images import record_rollback, record_update
 from flota.specs.rollout.port_setting import keep_choice
 from flota.specs.rollout.slots import is_failed_job
 from flota.specs.rollout.updates import is_unsuccessful
-from flota.specs.rules.routes import route_key
 from flota.specs.services.service_tasks import (
     becomes_job,
     has_job_mode,
     is_another,
     is_asleep,
     is_job,
-    is_outdated,
     is_scheduled,
 )
-from flota.specs.volumes.writers import data_binds
 from flota.stacks import lost_writers
-from flota.stacks.hidden_values import restore_variables
 from flota.stacks.last_deploys import DockerDeploy
 from flota.v1.objects_pb2 import Service
-from flota.v1.releases_pb2 import Gate, ReleaseConfig
+from flota.v1.releases_pb2 import ReleaseConfig
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
-from flota.v1.types_pb2 import Mount, UpdateStatus, Version
+from flota.v1.types_pb2 import UpdateStatus, Version
 
 _LARGEST_AS_GIVEN = 256 << 10
 
@@ -134,13 +112,13 @@ def create_service(
     _note_explicit_monitors(service, asked, () if has_passed else UPDATE_CONFIGS)
     service.takes_additions = True
     _note_release_command(service, asked if goes_back else ServiceSpec())
-    _complete(tx, op, service.spec, None)
+    complete(tx, op, service.spec, None)
     if goes_back:
         restore_template_limits(tx, service)
     else:
         check_templates_and_patterns(tx, service.spec, None)
         record_template_limits(tx, service, None)
-    _admit(tx, op, service, None)
+    admit(tx, op, service, None)
     service.spec_version.index = op.next_version()
     runs.follow_spec(tx, op, service, None)
     if is_job(service):
@@ -221,7 +199,7 @@ def update_service(
 
     Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode), FailedPrecondition.
     """
-    stored = _stored(tx, op, "UpdateService", reference)
+    stored = service_to_change(tx, op, "UpdateService", reference)
     _check_update(tx, stored, spec, version, origin)
     # Only a deploy by Docker's client renews its record; other updates repeat the stored one.
     docker = DockerDeploy.of(Service(as_given=_storable(as_given)))
@@ -291,7 +269,7 @@ def _with_spec(
     changed.defers_ports = defers_ports(stored) and spec.stopped
     _note_explicit_monitors(changed, spec, {*stored.explicit_monitors, *explicit_monitors})
     changed.spec.task.container.registry_auth = login_for(spec, stored.spec)
-    _complete(tx, op, changed.spec, stored.spec)
+    complete(tx, op, changed.spec, stored.spec)
     keep_admins_login(tx, op.caller_in(tx), changed.spec, stored.spec)
     if is_deploy or origin.is_stack:
         changed.scaled_from = 0
@@ -301,7 +279,7 @@ def _with_spec(
         if not origin.is_stored:
             check_templates_and_patterns(tx, changed.spec, stored)
             record_template_limits(tx, changed, stored)
-        _admit(tx, op, changed, stored)
+        admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
         goes_back = origin.is_stored or origin.is_rollback
         if not goes_back:
@@ -405,68 +383,6 @@ def _only_changes_awaited_ports(old: ServiceSpec, new: ServiceSpec) -> bool:
     return adjusted == new
 
 
-def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
-    """Pause the update or rollback in progress, unless it is already paused. Raises NotFound, FailedPrecondition."""
-    stored = _stored(tx, op, "PauseUpdate", reference)
-    if update_status.is_paused(stored):
-        return stored
-    service = stored
-    if not update_status.is_under_way(stored):
-        if not _is_about_to_update(tx, stored) and not gate_status.is_closed(stored):
-            raise FailedPrecondition(f"service {stored.spec.annotations.name} has no update in progress to pause")
-        service = update_status.begun(stored, "update in progress", op.now())
-    changed = update_status.paused(service, op.now())
-    tx.update(changed)
-    return changed
-
-
-def _is_about_to_update(tx: Transaction, service: Service) -> bool:
-    """Whether the service has outdated tasks that the orchestrator has yet to look at."""
-    return not is_job(service) and any(
-        is_wanted(task) and is_outdated(service, task, tx.nodes.get(task.node_id))
-        for task in tx.tasks.by("service", service.id)
-    )
-
-
-def resume_update(tx: Transaction, op: Operation, reference: str) -> Service:
-    """Resume a paused update or rollback, unless it is already running. Raises NotFound, FailedPrecondition."""
-    stored = _stored(tx, op, "ResumeUpdate", reference)
-    if update_status.is_under_way(stored):
-        return stored
-    if not update_status.is_paused(stored):
-        raise FailedPrecondition(f"service {stored.spec.annotations.name} has no paused update to resume")
-    changed = update_status.resumed(stored, op.now())
-    tx.update(changed)
-    return changed
-
-
-def promote_update(tx: Transaction, op: Operation, reference: str, one_step: bool) -> Service:
-    """Accept a service's canary, or only its present step. Raises NotFound, FailedPrecondition."""
-    service = _stored(tx, op, "PromoteUpdate", reference)
-    name, gate = service.spec.annotations.name, service.gate
-    if gate.stage == Gate.STAGE_WAITING:
-        return move_barrier(tx, service, Gate.STAGE_OPEN)
-    if gate.stage != Gate.STAGE_CANARY:
-        why = "its release command has not succeeded" if gate.stage else "it has none"
-        raise FailedPrecondition(f"the canary of service {name} cannot be promoted: {why}")
-    if update_status.is_paused(service):
-        service = update_status.resumed(service, op.now())
-    step = gate.step + 1 if one_step else len(service.spec.canary.steps)
-    changed = gate_status.at_step(service, step, f"promoted by a user: {comparison(gate)}", op.now())
-    tx.update(changed)
-    return changed
-
-
-def move_barrier(tx: Transaction, service: Service, barrier: "Gate.Stage.ValueType") -> Service:
-    """Set the last rollout stage that the service may pass. Does nothing if its rollout gate is already open."""
-    changed = Service()
-    changed.CopyFrom(service)
-    if gate_status.is_closed(service) and service.gate.barrier != barrier:
-        changed.gate.barrier = barrier
-        tx.update(changed)
-    return changed
-
-
 def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Service) -> None:
     # Wake a sleeping service, so that the user sees immediately whether the change works.
     changed.ClearField("asleep_since")
@@ -531,7 +447,7 @@ def roll_back_service(
 
     If the target has not passed its release command or canary, this is a regular update.
     """
-    stored = _stored(tx, op, "UpdateService", reference)
+    stored = service_to_change(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
     check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
     changed = Service()
@@ -557,7 +473,7 @@ def restore_service(
 
     An automatic rollback keeps the update's failure, because no user has seen it yet.
     """
-    stored = _stored(tx, op, "UpdateService", id)
+    stored = service_to_change(tx, op, "UpdateService", id)
     check_service(spec)
     changed = Service()
     changed.CopyFrom(stored)
@@ -576,12 +492,12 @@ def restore_service(
 def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, revision: int) -> Service:
     _check_same_mode(changed.spec, stored)
     earlier = changed.spec.SerializeToString(deterministic=True)
-    _complete(tx, op, changed.spec, stored.spec)
+    complete(tx, op, changed.spec, stored.spec)
     if gate_status.has_not_passed(stored, changed.spec):
         return update_service(tx, op, stored.id, changed.spec, origin=Origin.UNPASSED_VERSION)
     changed.defers_ports = defers_ports(stored) and changed.spec.stopped
     changed.went_back = True
-    _admit(tx, op, changed, stored, goes_back=True)
+    admit(tx, op, changed, stored, goes_back=True)
     if changed.spec.SerializeToString(deterministic=True) != earlier:
         # The spec resolves differently now, as when a secret was recreated, so the revision's old tasks are outdated.
         changed.spec_version.index = op.next_version()
@@ -620,7 +536,7 @@ def remove_service(tx: Transaction, op: Operation, reference: str, *, prunes: bo
 
     Raises NotFound, PermissionDenied, and FilesAtRisk if a deploy `prunes` it.
     """
-    service = _stored(tx, op, "RemoveService", reference)
+    service = service_to_change(tx, op, "RemoveService", reference)
     if prunes:
         check_may_prune(tx, service)
     tx.remove(service)
@@ -629,107 +545,8 @@ def remove_service(tx: Transaction, op: Operation, reference: str, *, prunes: bo
         tx.remove(history)
 
 
-def check_may_deploy(tx: Transaction, op: Operation, spec: ServiceSpec) -> None:
-    """Check that the caller may store `spec` under its name. Raises InvalidArgument, NotFound, PermissionDenied."""
-    check_service(spec)
-    caller, stored = op.caller_in(tx), tx.services.by_name(spec.annotations.name)
-    resolved, before = ServiceSpec(), stored.spec if stored is not None else None
-    resolved.CopyFrom(with_defaults(spec))
-    if before is not None:
-        check_stack(caller, stack_of(before.annotations), f"the service {spec.annotations.name}")
-        resolved.task.container.registry_auth = login_for(spec, before)
-    _complete(tx, op, resolved, before)
-    check_service_change(tx, caller, resolved, before)
-    check_cluster_stays_reachable(tx, caller, resolved, before, op.manager_addresses())
-
-
-def _stored(tx: Transaction, op: Operation, call: str, reference: str) -> Service:
-    """The service that `call` is about to change. Raises NotFound, PermissionDenied."""
-    service = find(tx.services, "service", reference)
-    annotations = service.spec.annotations
-    op.record(call, annotations.name)
-    check_stack(op.caller_in(tx), stack_of(annotations), f"the service {annotations.name}")
-    return service
-
-
-def _complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """Complete `spec` for storing: restore what was hidden, resolve references, and add an operator's stack label."""
-    caller = op.caller_in(tx)
-    adopt(caller, "service", spec.annotations, before.annotations if before is not None else None)
-    if before is not None and passwords.has_mask(spec.task) and would_reveal(tx, caller, spec, before):
-        raise PermissionDenied(
-            f"without host access, operators can read the collector's password of service {spec.annotations.name}: "
-            f"write a password in place of {passwords.MASK}, change the log driver, or ask an admin"
-        )
-    if masked := passwords.restore(spec.task, (before or ServiceSpec()).task):
-        raise InvalidArgument(f"{masked[0]} is new or has changed: write its password in place of {passwords.MASK}")
-    if masked := restore_variables(spec.task.container, (before or ServiceSpec()).task.container):
-        raise InvalidArgument(f"variable {masked[0]} is hidden: write its value in place of {passwords.MASK}")
-    if caller.stacks and not spec.task.networks:
-        join_own_network(tx, op, spec, before)
-    resolve(tx, spec, op.claim)
-    if caller.stacks:
-        label_new_volumes(tx, caller, spec, before)
-
-
-def _admit(
-    tx: Transaction, op: Operation, service: Service, stored: Service | None, *, goes_back: bool = False
-) -> None:
-    """Run all admission checks on a resolved spec, and pin the images that need a signature."""
-    spec, before = service.spec, stored.spec if stored is not None else None
-    if exclusive_names(spec) - exclusive_names(before or ServiceSpec()):
-        op.serialize()
-    check_service_change(tx, op.caller_in(tx), spec, before)
-    check_cluster_stays_reachable(tx, op.caller_in(tx), spec, before, op.manager_addresses())
-    check_registry_allowed(tx, spec, before)
-    check_signed(tx, spec, op.proofs, before)
-    _check_no_cycle(tx, spec)
-    check_known_to_all(tx, spec)
-    check_enforceable(tx, spec)
-    claim_names(tx, op, service, stored)
-    require_targets(tx, op, spec)
-    check_ports_free(tx, service.id, spec)
-    check_routes_free(tx, service.id, spec)
-    record_slice_meaning(tx, service)
-    service.shared_volumes[:] = shared_volumes.after_change(stored, service, tx)
-    limit_names(op.caller_in(tx), service, stored)
-    limit_images(tx, op.caller_in(tx), service, stored, goes_back=goes_back)
-    if not is_admin(op.caller_in(tx)):
-        service.written_by_operator = True
-
-
-def exclusive_names(spec: ServiceSpec) -> set[Hashable]:
-    """Return the spec's routes, ports, named volumes and data paths, which another service could claim concurrently."""
-    mounts = spec.task.container.mounts
-    return {
-        *map(route_key, spec.routes),
-        *(port for ports in port_ranges(spec.endpoint) for port in ports.node_ports()),
-        *(mount.source for mount in mounts if mount.type == Mount.TYPE_VOLUME and mount.source),
-        *(mount.source for mount in data_binds(mounts)),
-    }
-
-
 def _begin_run(service: Service, now: float) -> None:
     if is_scheduled(service):
         return
     service.job_status.iteration.index += 1
     service.job_status.last_execution.CopyFrom(timestamp(now))
-
-
-def _check_no_cycle(tx: Transaction, spec: ServiceSpec) -> None:
-    """Refuse services that wait for each other: none would ever start. Raises InvalidArgument."""
-    own = spec.annotations.name
-    for dependency in spec.depends_on:
-        # A depth-first search. Each path lists the service names from the dependency onwards.
-        paths = [[dependency.service]]
-        seen = {dependency.service}
-        while paths:
-            path = paths.pop()
-            other = tx.services.by_name(path[-1])
-            for further in other.spec.depends_on if other is not None else ():
-                if further.service == own:
-                    way = " → ".join([*path, own])
-                    raise InvalidArgument.of("dependency", dependency.service, f"it depends on {own} itself: {way}")
-                if further.service not in seen:
-                    seen.add(further.service)
-                    paths.append([*path, further.service])

@@ -6,7 +6,7 @@ The check is needed because a later rollback applies the revision with the right
 from flota.manager.access.fields import admin_fields
 from flota.manager.access.permissions import check_annotations_change, is_admin, needs_role
 from flota.manager.operations.operation import Operation
-from flota.manager.operations.services import check_may_deploy
+from flota.manager.operations.service_admission import check_may_deploy
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.stacks.records import from_config, unpack

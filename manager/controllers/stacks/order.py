@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile
 
 from flota.manager.operations import update_status
-from flota.manager.operations.services import exclusive_names
+from flota.manager.operations.service_admission import exclusive_names
 from flota.specs.schedules import asks_for_runs
 from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import has_job_mode, is_scheduled

@@ -10,7 +10,7 @@ from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import history, lock, members, rollback
 from flota.manager.controllers.stacks.verdict import Failure, Observation
-from flota.manager.operations import Operation, services, update_status
+from flota.manager.operations import Operation, update_controls, update_status
 from flota.manager.store import ReadTables, Store, Transaction, tasks_of
 from flota.model.command_lines import shell_words
 from flota.model.task_states import ORCHESTRATED
@@ -237,9 +237,9 @@ def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
         )
     for service in _awaiting_promotion(tx, run):
         if service.gate.stage == Gate.STAGE_CANARY:
-            services.promote_update(tx, op, service.id, one_step=False)
+            update_controls.promote_update(tx, op, service.id, one_step=False)
         else:
-            services.resume_update(tx, op, service.id)
+            update_controls.resume_update(tx, op, service.id)
     observe(tx, run, Observation(Event.PROMOTE), op.now())
     save(tx, run)
     return run

@@ -12,7 +12,7 @@ from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import lock, release
 from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.controllers.stacks.loop import StackController
-from flota.manager.operations import Operations, services
+from flota.manager.operations import Operations, update_controls
 from flota.manager.operations.revisions import rollback_warnings
 from flota.v1.control_pb2 import CreateServiceRequest, PromoteUpdateRequest, ResumeUpdateRequest, UpdateServiceRequest
 from flota.v1.specs_pb2 import ServiceSpec
@@ -160,7 +160,7 @@ class _Reader(Operator):
         return (await self._control.CreateService(CreateServiceRequest(spec=spec), None)).service
 
     async def pause(self):
-        await self._commit(services.pause_update, SERVICE)
+        await self._commit(update_controls.pause_update, SERVICE)
 
     async def deploy(self, behaviour, **flags):
         """Deploy the service as a stack with three replicas. The flags are keys of `x-flota`, or `on_failure`."""

@@ -10,7 +10,7 @@ from flota.client.errors import NotConverged
 from flota.client.stacks.git_sync import until_polled
 from flota.manager.control.services import update_as_requested
 from flota.manager.controllers.stacks import release
-from flota.manager.operations import git_sync, services
+from flota.manager.operations import git_sync, update_controls
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import SHARED
 from flota.v1.control_pb2 import UpdateServiceRequest
@@ -113,7 +113,7 @@ async def test_a_paused_update_stays_paused(undo_drift):
         slow = "deploy: {replicas: 2, update_config: {delay: 10m}}"
         await world.follow(shop(1, slow), undo_drift=undo_drift)
         await world.edit('task { container { user: "app" } }', "shop_web")
-        await world.do(services.pause_update, "shop_web")
+        await world.do(update_controls.pause_update, "shop_web")
         await world.edit("replicated { replicas: 2 }", "shop_db")
         await asyncio.sleep(200)
         await world.push(shop(1, slow, db="2"))

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from flota.manager.operations import secrets_and_configs, services
+from flota.manager.operations import secrets_and_configs, services, update_controls
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Secret
@@ -119,7 +119,7 @@ async def test_the_old_version_keeps_its_secret_until_the_new_one_has_passed(wor
     await asyncio.sleep(20)
     with pytest.raises(FailedPrecondition, match="secret key is in use by service web"):
         await web.do(secrets_and_configs.remove_file, secrets_and_configs.SECRET, "key")
-    await web.do(services.promote_update, web.id, False)
+    await web.do(update_controls.promote_update, web.id, False)
     await web.do(secrets_and_configs.remove_file, secrets_and_configs.SECRET, "key")
 
 

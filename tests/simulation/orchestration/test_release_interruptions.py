@@ -8,7 +8,7 @@ import asyncio
 import pytest
 
 from flota.manager.control.services import update_as_requested
-from flota.manager.operations import services
+from flota.manager.operations import services, update_controls
 from flota.manager.operations.sleep import put_to_sleep
 from flota.manager.volumes.handover.groups import group_of
 from flota.specs.docker_api import responses
@@ -77,10 +77,10 @@ async def test_a_release_command_is_not_interrupted_by_a_drain_or_sleep(world: F
     if what == "drain":
         await world.set_availability(web.releases()[0].machine.id, NodeAvailability.NODE_AVAILABILITY_DRAIN)
     else:
-        await web.do(services.pause_update, web.id)
+        await web.do(update_controls.pause_update, web.id)
         await try_to_sleep(web)
         await asyncio.sleep(2)
-        await web.do(services.resume_update, web.id)
+        await web.do(update_controls.resume_update, web.id)
     await asyncio.sleep(90)
     assert [bool(one.signalled) for one in web.releases()] == [False]
     assert (web.replicas(), web.service.update_status.state) == ({"app:2": 3}, COMPLETED)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from flota.manager.operations import services
+from flota.manager.operations import services, update_controls
 from flota.model.task_states import is_replica
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.types_pb2 import NodeAvailability
@@ -60,7 +60,7 @@ async def test_a_new_service_waits_for_a_release_command_that_succeeds(world: Fa
     web = Releases(world)
     await web.create(release_command="false")
     await asyncio.sleep(30)
-    await web.do(services.resume_update, web.id)
+    await web.do(update_controls.resume_update, web.id)
     await asyncio.sleep(30)
     assert (web.replicas(), len(web.releases()), web.service.update_status.state) == ({}, 2, PAUSED)
     await web.update(release_command="true")
@@ -144,7 +144,7 @@ async def test_a_canary_with_too_few_requests_takes_the_configured_action(world:
     assert (web.service.update_status.state, web.canaries()) == (state, [])
     assert web.service.gate.verdict.startswith("too few requests")
     if state == PAUSED:
-        await web.do(services.promote_update, web.id, False)
+        await web.do(update_controls.promote_update, web.id, False)
         await asyncio.sleep(40)
         assert (web.replicas(), web.service.update_status.state) == ({"app:2": 3}, COMPLETED)
 
@@ -154,7 +154,7 @@ async def test_a_canary_with_too_few_requests_takes_the_configured_action(world:
 async def test_a_held_canary_keeps_both_versions_through_crashes_drains_and_lost_nodes(world: FaultySwarm, end) -> None:
     web = await running(world, canary="10%")
     with pytest.raises(FailedPrecondition, match="it has none"):
-        await web.do(services.promote_update, web.id, False)
+        await web.do(update_controls.promote_update, web.id, False)
     await web.update(image="app:2")
     await asyncio.sleep(20)
     await web.canaries()[0].machine.lose_power()
@@ -164,7 +164,7 @@ async def test_a_held_canary_keeps_both_versions_through_crashes_drains_and_lost
     await asyncio.sleep(120)
     assert (web.replicas(), len(web.canaries()), web.service.update_status.state) == ({"app:1": 4}, 1, UPDATING)
     await (
-        web.do(services.promote_update, web.id, False)
+        web.do(update_controls.promote_update, web.id, False)
         if end == "promote"
         else web.do(services.roll_back_service, web.id)
     )

@@ -6,7 +6,7 @@ import copy
 import pytest
 
 from flota.manager.controllers.stacks import members, release
-from flota.manager.operations import git_sync, services, sleep
+from flota.manager.operations import git_sync, services, sleep, update_controls
 from flota.manager.operations.statuses import status_of
 from flota.model.task_states import is_release
 from flota.rpc.errors import FailedPrecondition, FlotaError
@@ -234,7 +234,7 @@ async def test_a_canary_with_too_few_requests_holds_the_release(ending):
             case "promote" | "abort":
                 await world.do(getattr(release, ending), "shop")
             case "service promote":
-                await world.do(services.promote_update, "shop_web", False)
+                await world.do(update_controls.promote_update, "shop_web", False)
             case "service abort":
                 await world.do(services.roll_back_service, "shop_web")
             case "revert":
@@ -256,7 +256,7 @@ async def test_a_service_that_waits_for_a_superseded_release_is_a_problem():
         assert await found(world.store, world.clock.now(), "update-stalled") == []
         await world.push(text(1, 3))
         assert len(await found(world.store, world.clock.now(), "update-stalled")) == 1
-        await world.do(services.promote_update, "shop_web", False)
+        await world.do(update_controls.promote_update, "shop_web", False)
         await asyncio.sleep(100)
         assert (await found(world.store, world.clock.now(), "update-stalled"), world.ran("2")) == ([], {"web"})
 

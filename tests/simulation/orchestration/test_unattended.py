@@ -16,7 +16,7 @@ from flota.manager.control.services import Services, update_as_requested
 from flota.manager.controllers.notifications.deploys import successful_deploys
 from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.controllers.stacks.planning import make_plan
-from flota.manager.operations import git_sync, services, sleep
+from flota.manager.operations import git_sync, services, sleep, update_controls
 from flota.rpc.errors import PermissionDenied
 from flota.specs.findings import Finding, Severity
 from flota.specs.problems import is_advice
@@ -131,7 +131,7 @@ async def test_sleep_does_not_start_the_old_program_on_a_volume_that_the_new_one
         watched = {"update_config": {"monitor": "10m"}}
         await world.deploy(file(web=db(1, flota=QUIET_SLEEPER, deploy=watched)), wait=700)
         await world.deploy(file(web=db(2, flota=QUIET_SLEEPER, deploy=watched)), wait=60)
-        await world.do(services.pause_update, "shop_web")
+        await world.do(update_controls.pause_update, "shop_web")
         await sleep_and_wake(world)
         assert running(world) == ["2"]
 

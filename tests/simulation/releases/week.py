@@ -10,7 +10,7 @@ from contextlib import suppress
 from random import Random
 
 from flota.manager.controllers.stacks import release
-from flota.manager.operations import git_sync, services
+from flota.manager.operations import git_sync, services, update_controls
 from flota.model.task_states import is_replica
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.git_sync import state_of
@@ -136,7 +136,7 @@ class Team:
         name = f"shop_{self.rng.choice(['web', 'worker'])}"
         for _ in range(30):
             with suppress(FailedPrecondition):
-                await self.world.do(services.pause_update, name)
+                await self.world.do(update_controls.pause_update, name)
                 self.world.note(f"  {name}")
                 self.has_paused = True
                 return

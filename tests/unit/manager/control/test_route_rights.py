@@ -7,7 +7,7 @@ import pytest
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.route_rights import check_guards, check_routes
 from flota.manager.access.service_rights import check_service_change
-from flota.manager.operations import networks, secrets_and_configs, services
+from flota.manager.operations import networks, secrets_and_configs, services, update_controls
 from flota.model.routes.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import PermissionDenied
@@ -126,12 +126,12 @@ async def test_of_two_simultaneous_creates_one_gets_the_host_volume_or_port(swar
         await second
 
 
-@pytest.mark.parametrize("operation", [services.pause_update, services.resume_update])
+@pytest.mark.parametrize("operation", [update_controls.pause_update, update_controls.resume_update])
 async def test_a_stacks_operator_pauses_and_resumes_only_own_services(swarm, operation):
     for name, stack in (("agent", "shop"), ("site", "bank")):
         await swarm.create("", name, BIND, stack)
         service = copy(swarm.cluster.service(name))
-        service.update_status.state = "STATE_PAUSED" if operation is services.resume_update else "STATE_UPDATING"
+        service.update_status.state = "STATE_PAUSED" if operation is update_controls.resume_update else "STATE_UPDATING"
         await swarm.cluster.put(service)
     assert (await swarm.do("ben", operation, "agent")).update_status.state != service.update_status.state
     with pytest.raises(PermissionDenied, match="the service site is of the stack bank"):
