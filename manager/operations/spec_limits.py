@@ -8,10 +8,9 @@ from collections.abc import Sequence
 
 from flota.manager.access.permissions import stack_of
 from flota.manager.store import Transaction
-from flota.model.error_texts import quoted, shortened
 from flota.rpc.errors import InvalidArgument
 from flota.specs.limits import MAX_SPEC_BYTES, spec_too_large
-from flota.specs.patterns import Pattern
+from flota.specs.log_patterns import pattern_refusal
 from flota.specs.services.task_templates import (
     FIELD_STEPS,
     NAME_STEPS,
@@ -76,15 +75,9 @@ def check_templates_and_patterns(tx: Transaction, spec: ServiceSpec, stored: Ser
 
 
 def check_log_patterns(driver: Driver, known: Sequence[Driver]) -> None:
-    """Raise InvalidArgument if RE2 cannot match a new pattern. Nodes would take it for stored, and backtrack."""
-    for option in ("env-regex", "labels-regex"):
-        text = driver.options.get(option)
-        if text and all(one.options.get(option) != text for one in known):
-            try:
-                Pattern(text)
-            except ValueError as error:
-                reason = f"{shortened(str(error))}; RE2's syntax is needed"
-                raise InvalidArgument(f"invalid {option} {quoted(text)} of the log: {reason}") from None
+    """Raise InvalidArgument if RE2 cannot match a new pattern."""
+    if why := pattern_refusal(driver, known):
+        raise InvalidArgument(why)
 
 
 def _stored_specs(tx: Transaction, stored: Service | None) -> list[ServiceSpec]:

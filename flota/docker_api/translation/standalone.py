@@ -28,6 +28,7 @@ from flota.specs.container_settings import command_words, entrypoint_words
 from flota.specs.docker_json import read_host_config
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.limits import ALL_OF_NODE
+from flota.specs.log_patterns import pattern_refusal
 from flota.specs.rules.container import check_signal
 from flota.specs.syntax.devices import GPU
 from flota.specs.syntax.hosts import parse_host
@@ -277,7 +278,10 @@ def _log_driver(given: Fields) -> Driver:
     if (name := given.text("Type")) and name not in (*log_drivers.NAMES, "k8s-file"):
         # Clients match on this text.
         raise InvalidArgument(f"logger: no log driver named {name!r} is registered")
-    return Driver(name=name, options=given.labels("Config"))
+    driver = Driver(name=name, options=given.labels("Config"))
+    if why := pattern_refusal(driver):
+        raise InvalidArgument(why)
+    return driver
 
 
 def network_mode(given: Fields) -> str:

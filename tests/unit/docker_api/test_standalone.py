@@ -150,6 +150,12 @@ def test_invalid_and_unsupported_settings_are_refused(host: dict[str, Any], kind
         container(host, Hostname="web", **config)
 
 
+def test_a_log_pattern_needs_the_syntax_of_re2() -> None:
+    container({"LogConfig": {"Config": {"env-regex": "^([A-Z]+_?)+_ID$"}}})
+    with pytest.raises(InvalidArgument, match="RE2's syntax is needed"):
+        container({"LogConfig": {"Config": {"env-regex": "^(?!SECRET)"}}})
+
+
 def test_log_options_select_the_labels_and_variables_for_log_details() -> None:
     options = {"labels": "tier,none", "env": "TZ"}
     made = container({"LogConfig": {"Config": options}}, Labels={"tier": "web", "x": "1"}, Env=["TZ=UTC", "A=1"])

@@ -50,7 +50,7 @@ async def stored_earlier(cluster, monkeypatch, change):
     with monkeypatch.context() as patch:
         patch.setattr(spec_limits, "MAX_SPEC_BYTES", 1 << 30)
         patch.setattr(spec_limits, "_is_within_limit", lambda *_: True)
-        patch.setattr(spec_limits, "Pattern", str)
+        patch.setattr(spec_limits, "pattern_refusal", lambda *_: "")
         patch.setattr(services, "record_template_limits", lambda *_: None)
         return await create_service(cluster, "web", change)
 
