@@ -74,7 +74,7 @@ async def _check_data_kept(tx: Transaction, request: CheckChangesRequest, change
 async def _check_external_volumes(tx: Transaction, op: Operation, changes: Sequence[Change]) -> None:
     before = [change.before.spec for change in changes if change.before is not None]
     after = [change.after.spec for change in changes if change.after is not None]
-    if refusal := (await external_volumes.judge(after, before, tx, op.volumes_on)).refusal:
+    if refusal := (await external_volumes.judge(after, before, tx, op.volumes_on, op.may_have_backup)).refusal:
         raise FailedPrecondition(refusal)
 
 

@@ -12,7 +12,7 @@ from flota.manager.access.audit import Action, Audit
 from flota.manager.access.owners import current_rights
 from flota.manager.clock import Clock
 from flota.manager.homes.preflight.bind_sources import CheckTask
-from flota.manager.homes.preflight.external_volumes import VolumesOn
+from flota.manager.homes.preflight.external_volumes import MayHaveBackup, VolumesOn
 from flota.manager.operations.full_disk import DiskFull, refuse_growth
 from flota.manager.operations.image_pins import Registry, pin_all, resolve
 from flota.manager.operations.reference_locks import Claim, Claims
@@ -52,6 +52,7 @@ class Operations:
     is_image_lost: Callable[[str], bool] = lambda reference: False
     check_task: CheckTask | None = None
     volumes_on: VolumesOn | None = None
+    may_have_backup: MayHaveBackup | None = None
     # Whether Docker on the node with this id runs this project, which was handed back to it.
     docker_runs_project: Callable[[str, str], Awaitable[bool]] | None = None
     # Starts fetching the images of a deploy's scheduled jobs, and returns a function that gives the warnings.
@@ -83,6 +84,7 @@ class Operation:
         self.claim, self.claims, self.rng = claim, shared.claims, shared.rng
         self.manager_addresses = shared.manager_addresses
         self.check_task, self.volumes_on = shared.check_task, shared.volumes_on
+        self.may_have_backup = shared.may_have_backup
         self.is_image_lost = shared.is_image_lost
         self.proofs: Proofs = {}
         # Images whose optional signature check failed.

@@ -20,6 +20,6 @@ async def judge(store: Store, op: Operation, stack: Stack, state: StackState) ->
     files = unapplied.judge(stack, replace(state, all_networks={one.id: one for one in store.networks}), last)
     before = [service.spec for service in state.services.values()]
     before += [spec for revision in last.revisions for spec in revision.services]
-    volumes = await external_volumes.judge(stack.services, before, store, op.volumes_on)
+    volumes = await external_volumes.judge(stack.services, before, store, op.volumes_on, op.may_have_backup)
     stack.unapplied = files.entries | volumes.entries
     return "; ".join(filter(None, (files.refusal, volumes.refusal)))

@@ -18,18 +18,26 @@ from flota.v1.types_pb2 import NodeState
 
 # Returns those of the named volumes that the node with this id has. Raises FlotaError.
 VolumesOn = Callable[[str, Collection[str]], Awaitable[Collection[str]]]
+# Whether the backup target, the second argument, may have a backup of the volume.
+MayHaveBackup = Callable[[str, str], Awaitable[bool]]
 
 
 async def judge(
-    specs: Sequence[ServiceSpec], before: Sequence[ServiceSpec], tables: ReadTables, volumes_on: VolumesOn | None
+    specs: Sequence[ServiceSpec],
+    before: Sequence[ServiceSpec],
+    tables: ReadTables,
+    volumes_on: VolumesOn | None,
+    may_have_backup: MayHaveBackup | None,
 ) -> Verdict:
     """Return the missing volumes of `specs`, and a refusal for those that a service does not mount `before`."""
     mounted = await asyncio.to_thread(_mounted, specs)
     missing = {volume for _, volume in mounted if is_unknown(volume, tables)}
     if missing:
-        missing -= _with_backups(missing, specs, tables)
+        missing -= {status.volume for status in tables.backup_statuses if status.HasField("last")}
     if missing and volumes_on is not None:
         missing -= await _on_nodes(missing, tables, volumes_on)
+    if missing and may_have_backup is not None:
+        missing -= await _at_targets(missing, specs, tables, may_have_backup)
     if not missing:
         return Verdict({}, "")
     added = {volume for _, volume in mounted - await asyncio.to_thread(_mounted, before)}
@@ -45,12 +53,15 @@ def _mounted(specs: Sequence[ServiceSpec]) -> set[tuple[str, str]]:
     return {(spec.annotations.name, name) for spec in specs if not is_global(spec) for name in external_volumes(spec)}
 
 
-def _with_backups(names: Collection[str], specs: Sequence[ServiceSpec], tables: ReadTables) -> set[str]:
-    """Return the volumes that may have a backup. A task waits while the targets of their plans are searched for one."""
+async def _at_targets(
+    names: Collection[str], specs: Sequence[ServiceSpec], tables: ReadTables, may_have_backup: MayHaveBackup
+) -> set[str]:
+    """Return the volumes that may have a backup at a target of their plans. A plan alone does not rule out a typo."""
     users = [*specs, *(service.spec for name in names for service in tables.services.by("volume", name))]
-    planned = (mount_of(plan, spec) for spec in users for plan in spec.backups)
-    saved = {status.volume for status in tables.backup_statuses if status.HasField("last")}
-    return saved | {mount.source for mount in planned if mount is not None}
+    planned = ((mount_of(plan, spec), plan.to) for spec in users for plan in spec.backups)
+    wanted = sorted({(mount.source, to) for mount, to in planned if mount is not None and mount.source in names})
+    found = await asyncio.gather(*(may_have_backup(name, to) for name, to in wanted))
+    return {name for (name, _), is_found in zip(wanted, found, strict=True) if is_found}
 
 
 async def _on_nodes(names: Collection[str], tables: ReadTables, volumes_on: VolumesOn) -> set[str]:

@@ -30,7 +30,7 @@ from flota.v1.types_pb2 import NodeAvailability, RemovedVolume, TaskState
 
 # A search is repeated after _RETRY_INTERVAL seconds if it failed, and otherwise after _RECHECK_INTERVAL.
 _RETRY_INTERVAL, _RECHECK_INTERVAL = 5.0, 60.0
-_TIMEOUT = 120.0
+_TIMEOUT, _TIMEOUT_FOR_DEPLOY = 120.0, 15.0
 # The maximum number of nodes to ask. A directory target may have different contents on each node, so more nodes are
 # asked than for a remote server.
 _MAX_NODES_FOR_DIRECTORY, _MAX_NODES_FOR_SERVER = 16, 2
@@ -46,7 +46,7 @@ class BackupSearches(KeyedController[str]):
 
     def __init__(self, store: Store, clock: Clock, nodes: NodeCalls) -> None:
         super().__init__(store, clock)
-        self._nodes = nodes
+        self._lookup = BackupLookup(store, nodes)
         self._pending: dict[str, None] = {}
 
     def _all_keys(self) -> list[str]:
@@ -94,7 +94,7 @@ class BackupSearches(KeyedController[str]):
         try:
             target = find_target(self._store, target_name)
             async with asyncio.timeout(_TIMEOUT):
-                node, newest = await self._newest_backup(target, name, _searchers(task, name, target, self._store))
+                node, newest = await self._lookup.newest(target, name, _searchers(task, name, target, self._store))
         except (FlotaError, TimeoutError) as error:
             search.error = str(error)[:_MAX_ERROR] or f"no answer within {_TIMEOUT:g} s"
             return search
@@ -104,9 +104,26 @@ class BackupSearches(KeyedController[str]):
             search.hostname = node_name(node) if _is_directory(target) else ""
         return search
 
-    async def _newest_backup(
-        self, target: BackupTarget, name: str, nodes: list[Node]
-    ) -> tuple[Node, BackupSnapshot | None]:
+
+class BackupLookup:
+    """Asks nodes for the newest backup of a volume."""
+
+    def __init__(self, store: Store, nodes: NodeCalls) -> None:
+        self._store, self._nodes = store, nodes
+
+    async def may_exist(self, name: str, target_name: str) -> bool:
+        """Whether the target has a backup of the volume, or cannot tell now. A task then waits for its own search."""
+        try:
+            target, nodes = find_target(self._store, target_name), list(filter(is_ready, self._store.nodes))
+            async with asyncio.timeout(_TIMEOUT_FOR_DEPLOY):
+                _, newest = await self.newest(
+                    target, name, nodes if _is_directory(target) else nodes[:_MAX_NODES_FOR_SERVER]
+                )
+        except (FlotaError, TimeoutError):
+            return True
+        return newest is not None and not _was_given_up(name, newest, self._store)
+
+    async def newest(self, target: BackupTarget, name: str, nodes: list[Node]) -> tuple[Node, BackupSnapshot | None]:
         """Raises FlotaError if no node can open the target."""
         calls = [asyncio.create_task(self._list(node, target, name)) for node in nodes]
         failure: FlotaError = Unavailable("no node is ready")

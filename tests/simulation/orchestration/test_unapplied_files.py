@@ -8,6 +8,7 @@ import pytest
 from flota.manager.controllers.stacks import file_guard
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.planning import state_of
+from flota.manager.homes.preflight import external_volumes
 from flota.rpc.errors import FailedPrecondition
 from flota.stacks.records import as_config, pack, unpack
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
@@ -163,6 +164,18 @@ async def test_an_external_volume_that_may_be_missing_is_no_typo(why):
         name = {"slot": "'old{{.Task.Slot}}'", "node": "'old{{.Node.ID}}'"}.get(why, "old")
         await deploy(world, file(MOUNT + ", deploy: {mode: global}" * (why == "global"), EXTERNAL.replace("old", name)))
         assert world.service("shop_db")
+
+
+@pytest.mark.parametrize(("saved", "is_refused"), [("old", False), ("other", True)])
+@on_virtual_time
+async def test_a_backup_plan_excuses_only_a_volume_that_its_target_has(saved, is_refused):
+    async def may_have_backup(name, target):
+        return (name, target) == (saved, "far")
+
+    async with swarm() as world:
+        spec = world.servers.stack_of(file(f"{MOUNT}, x-flota: {{backups: [{{to: far}}]}}", EXTERNAL))
+        verdict = await external_volumes.judge(spec.services, [], world.store, None, may_have_backup)
+        assert ("old exists on no node" in verdict.refusal) == is_refused
 
 
 @pytest.mark.parametrize("gap", ["runtime", "internal", "volume"])

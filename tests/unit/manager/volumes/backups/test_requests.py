@@ -14,7 +14,7 @@ from flota.manager.volumes.backups.in_place import InPlaceRestores
 from flota.manager.volumes.backups.jobs import BackupJobs, Cause
 from flota.manager.volumes.backups.loop import BackupLoop, RestoreTestLoop
 from flota.manager.volumes.backups.restore_tests import RestoreTests
-from flota.manager.volumes.backups.search import BackupSearches
+from flota.manager.volumes.backups.search import BackupLookup, BackupSearches
 from flota.manager.volumes.backups.series import Series, planned
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
@@ -422,6 +422,18 @@ async def test_a_search_finds_a_backup_unless_a_user_has_given_its_data_up(expec
         index = leader.store.index
         await asyncio.sleep(61)
         assert leader.store.index == index
+
+
+@cases(
+    found=(True, {}),
+    none=(False, {"blind": "abc"}),
+    unreachable=(True, {"failing": "abc"}),
+    given_up=(False, {}, removal()),
+)
+@on_virtual_time
+async def test_a_deploy_learns_whether_a_backup_may_exist(expected, given):
+    leader = Leader(*NEW, *given[1:], **given[0])
+    assert await BackupLookup(leader.store, leader).may_exist("data", "nas") == expected
 
 
 @cases(
