@@ -36,7 +36,7 @@ WAITS = frozenset({
     "VolumeMove.ready_at", "VolumeMove.since", "VolumeMove.stopped_at",
     "Task.confirmation_asked_at", "Task.confirmed_until", "NodeReboot.since", "NodeReboot.back_since",
     "Rollout.last_progress_at", "Rollout.stable_at", "Task.recovered_at", "Task.blocked_since", "NodeStatus.booted_at",
-    "Notifier.rejected_at", "ImagePrefetch.advanced_at", "Task.download_advanced_at",
+    "Notifier.rejected_at", "ImagePrefetch.advanced_at", "Task.download_advanced_at", "Rerun.since",
 })  # fmt: skip
 # Expiry times of credentials. Unlike waits, they must never be restarted.
 EXPIRIES = frozenset({"BrowserSession.expires_at", "Invitation.expires_at"})
@@ -49,7 +49,7 @@ CALENDAR = frozenset({
     "BackupStatus.due_at", "BackupStatus.overdue_at", "Cluster.removed_nodes", "JobRun.planned_at",
     "RemovedVolume.removed_at", "RestoreTest.due_at", "ScheduleStatus.next_at", "ScheduleStatus.planned_until",
     "ScheduleStatus.queued", "User.expires_at", "NodeReboot.window", "LostVolume.last_backups",
-    "LostVolume.restored_at", "Recovery.began_at", "PastProblem.start", "PastProblem.end",
+    "LostVolume.restored_at", "Recovery.began_at", "PastProblem.start", "PastProblem.end", "LostVolume.taken_at",
 })  # fmt: skip
 # Times that are only displayed, and readings of other nodes' clocks.
 DISPLAY = frozenset({
