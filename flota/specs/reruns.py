@@ -4,7 +4,7 @@ The swarm is backed up after each deploy, and a database perhaps once a day. Wit
 today's version on data that lacks today's migration.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from flota.model.task_states import is_release, is_replica
 from flota.specs.ownership import STACK
@@ -31,12 +31,18 @@ def is_awaited_job(service: Service, services: Iterable[Service]) -> bool:
 def is_at_most_once(job: Service, stacks: Iterable[Stack]) -> bool:
     """Whether the user has given the job the restart condition `none`.
 
-    A one-shot service of a Compose file also has that condition by default, so there it must be in `restart_policy`.
+    A one-shot service of a Compose file also has that condition by default, so there the file must set it. Only the
+    leader's deploys record that. Without a record, the condition counts as given.
     """
     annotations = job.spec.annotations
     stack = next((one for one in stacks if one.name == annotations.labels.get(STACK)), None)
-    is_explicit = stack is None or annotations.name in stack.explicit_restarts
+    is_explicit = stack is None or not stack.run_id or annotations.name in stack.explicit_restarts
     return is_explicit and job.spec.task.restart.condition == RestartPolicy.CONDITION_NONE
+
+
+def may_run_again(service: Service, services: Iterable[Service], stacks: Iterable[Stack]) -> bool:
+    """Whether a recovery may repeat the job, or else the service's release command."""
+    return not (is_awaited_job(service, services) and is_at_most_once(service, stacks))
 
 
 def last_success(service: Service, tasks: Iterable[Task], services: Iterable[Service]) -> int:
@@ -65,6 +71,26 @@ def reachable_volumes(service: Service, services: Iterable[Service], recovery: R
     networks = {one.target for one in service.spec.task.networks}
     ids = {other.id for other in services if any(one.target in networks for one in other.spec.task.networks)}
     return [one for one in recovery.volumes if not (ids | {service.id}).isdisjoint(one.service_ids)]
+
+
+def awaited_volumes(
+    service: Service,
+    tasks_of: Callable[[str], Iterable[Task]],
+    services: Collection[Service],
+    stacks: Collection[Stack],
+    recovery: Recovery,
+) -> list[LostVolume]:
+    """The volumes whose age decides whether the service, or a job that it awaits, has a rerun."""
+    names = {service.spec.annotations.name, *awaited_jobs(service)}
+    return [
+        volume
+        for one in services
+        if one.spec.annotations.name in names
+        and not recovery.drill
+        and may_run_again(one, services, stacks)
+        and (is_pending(one) or last_success(one, tasks_of(one.id), services))
+        for volume in reachable_volumes(one, services, recovery)
+    ]
 
 
 def outdated_volumes(

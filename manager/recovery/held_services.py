@@ -2,13 +2,14 @@
 
 import copy
 from collections.abc import Collection
+from functools import partial
 
 from flota.manager.clock import timestamp
 from flota.manager.recovery.interrupted_runs import inherit_runs
-from flota.manager.recovery.reruns import awaited_volumes
 from flota.manager.store import ReadTables, Transaction
 from flota.model.networks.network_options import is_in_lan
 from flota.specs.recovery import DRILL_HOLD
+from flota.specs.reruns import awaited_volumes
 from flota.specs.services.image_names import local_references
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
@@ -40,7 +41,8 @@ def _awaited(service: Service, recovery: Recovery, missing_images: Collection[st
     volumes = [one for one in recovery.volumes if service.id in one.service_ids]
     if recovery.drill and (effect := _external_effect(service, volumes, tables)):
         return f"{DRILL_HOLD}: {effect}"
-    for volume in (*volumes, *awaited_volumes(service, recovery, tables)):
+    tasks_of = partial(tables.tasks.by, "service")
+    for volume in (*volumes, *awaited_volumes(service, tasks_of, list(tables.services), list(tables.stacks), recovery)):
         if not volume.done:
             return f"the recovery of volume {volume.volume.name}"
     for reference in local_references(service.spec, only_needed=True):

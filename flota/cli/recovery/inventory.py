@@ -94,6 +94,10 @@ class State:
             raise CommandFailed(f"{access.url} is the target {same_url[0].name}, not {name}: leave out --target")
         return found[0].name
 
+    def tasks_of(self, service_id: str) -> Iterator[Task]:
+        """Return the service's tasks."""
+        return (one for one in self.tasks if one.service_id == service_id)
+
     def lost_nodes(self) -> list[LostNode]:
         """Return all nodes, sorted by hostname."""
         nodes = sorted(self.nodes.values(), key=node_name)

@@ -30,6 +30,7 @@ from flota.cli.volumes.backups import described
 from flota.client.formatting import seconds_of, since
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.repository import choose, in_order, unreadable_text
+from flota.model.command_lines import shell_words
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import Backup, read_backup
 from flota.rpc.errors import FlotaError, NotFound
@@ -240,18 +241,29 @@ def possible_survivors(volume: LostVolume, state: State, mapping: Mapping[str, s
     return places
 
 
+def planned_start(service: Service, state: State, recovery: Recovery) -> str:
+    """Return what the plan says about the service's start."""
+    if lacking := [one for one in recovery.volumes if service.id in one.service_ids and not one.source]:
+        return f"waits for {lacking[0].volume.name}"
+    awaited = reruns.awaited_volumes(service, state.tasks_of, state.services.values(), state.stacks, recovery)
+    if lacking := [one for one in awaited if not one.source]:
+        return f"waits for {lacking[0].volume.name}, which a migration may need"
+    return "restored"
+
+
 def planned_rerun(service: Service, state: State, recovery: Recovery) -> str:
     """Return what the plan adds about a release command or job that has succeeded after its data was saved, or ""."""
-    services, tasks = state.services.values(), (one for one in state.tasks if one.service_id == service.id)
+    services, tasks = state.services.values(), state.tasks_of(service.id)
     if outdated := reruns.outdated_volumes(service, tasks, services, recovery):
         why = f"volume {full_name(outdated[0], recovery)} is older than its last success"
     elif reruns.rerun_of(service) is not None:
         why = "it has not succeeded since the previous recovery"
     else:
         return ""
+    if not reruns.may_run_again(service, services, state.stacks):
+        command = f"flota service update --force {shell_words(service.spec.annotations.name)}"
+        return f"; the job is NOT repeated, because it runs at most once, although {why} (to repeat it: {command})"
     is_job = reruns.is_awaited_job(service, services)
-    if is_job and reruns.is_at_most_once(service, state.stacks):
-        return f"; the job is NOT repeated, because it runs at most once, although {why}"
     where = "in a real recovery, " if recovery.drill else ""
     return f"; {where}{'the job' if is_job else 'its release command'} runs again, because {why}"
 
@@ -279,9 +291,8 @@ def print_plan(plan: RecoveryPlan, mapping: Mapping[str, str], form: str | None 
         rows.append(("volume", full_name(volume, recovery), action))
     rows += [("image", name, "from the swarm's backup") for name in image_names(plan.backup)]
     for service in sorted(state.services.values(), key=lambda one: one.spec.annotations.name):
-        lacking = [one.volume.name for one in recovery.volumes if service.id in one.service_ids and not one.source]
-        action = f"waits for {lacking[0]}" if lacking else "restored"
-        rows.append(("service", service.spec.annotations.name, action + planned_rerun(service, state, recovery)))
+        action = planned_start(service, state, recovery) + planned_rerun(service, state, recovery)
+        rows.append(("service", service.spec.annotations.name, action))
     fields = ("Kind", "Name", "Action")
     print_rows(
         [Column(one, one.upper()) for one in fields], (dict(zip(fields, row, strict=True)) for row in rows), form

@@ -89,7 +89,7 @@ class Submission:
     # Whether the stack returns to a revision.
     _goes_back: bool = field(default=False, init=False)
     # None unless the request comes from files.
-    _explicit_restarts: Sequence[str] | None = field(default=None, init=False)
+    _explicit_restarts: Mapping[str, bool] = field(default_factory=dict, init=False)
     _external_secrets: Sequence[str] | None = field(default=None, init=False)
     # The volumes of the stack's history, and those of this request.
     _past_mounts: stack_volumes.Mounts = field(default_factory=dict, init=False)
@@ -113,8 +113,8 @@ class Submission:
         self._is_idle = not planned.plan.changes
         goes_back = self._goes_back = given.WhichOneof("desired") == "revision"
         if not goes_back:
-            names = {spec.annotations.name for spec in planned.stack.services}
-            self._explicit_restarts = sorted(names.intersection(planned.stack.explicit_restarts))
+            names = (spec.annotations.name for spec in planned.stack.services)
+            self._explicit_restarts = {name: name in planned.stack.explicit_restarts for name in names}
             self._external_secrets = sorted(name for kind, name in planned.stack.external if kind == "secret")
         self._new_mounts = stack_volumes.mounted_by(self.name, planned.stack.services)
         run.release.state = Release.STATE_DEPLOYING
@@ -330,8 +330,10 @@ class Submission:
         lock.hold(tx, run, self.op.now())
         queues.take_turn(tx, self.name, self.options.ticket)
         remember_notes(stack, (Finding.from_message(event.finding) for event in run.events))
-        if self._explicit_restarts is not None:
-            stack.explicit_restarts[:] = self._explicit_restarts
+        # A service that the files leave out keeps its restart policy.
+        explicit = {name: tx.services.by_name(name) is not None for name in stack.explicit_restarts}
+        explicit.update(self._explicit_restarts)
+        stack.explicit_restarts[:] = sorted(name for name, is_explicit in explicit.items() if is_explicit)
         if self._external_secrets is not None:
             stack.mounts.external_secrets[:] = self._external_secrets
         stack_volumes.record(tx, stack, self._past_mounts, self._new_mounts)

@@ -6,7 +6,7 @@ import copy
 import pytest
 
 from flota.cli.recovery.inventory import State
-from flota.cli.recovery.plan import planned_rerun
+from flota.cli.recovery.plan import planned_rerun, planned_start
 from flota.manager.clock import timestamp
 from flota.model.task_states import RELEASE_SLOT, is_terminal
 from flota.specs.ownership import STACK
@@ -110,6 +110,23 @@ def test_newer_data_another_network_and_a_drill_repeat_no_release_command(age, n
         async with swarm.leading():
             await start(swarm)
             assert slots(swarm, "web") == [1]
+
+    in_virtual_time(test)()
+
+
+@pytest.mark.parametrize(
+    ("network", "said"), [("shop", "waits for data, which a migration may need"), ("other", "restored")]
+)
+def test_the_plan_names_the_missing_volume_for_which_a_migration_holds_a_service(network, said):
+    async def test(swarm):
+        await with_database(swarm)
+        await with_release_command(swarm, network=network)
+        state = State.parse(b"".join(swarm.store.snapshot()()))
+        await lose(swarm, OLDER)
+        recovery, web = copy.deepcopy(swarm.store.cluster.recovery), state.services[swarm.service("web").id]
+        assert planned_start(web, state, recovery) == "restored"
+        recovery.volumes[0].ClearField("source")
+        assert planned_start(web, state, recovery) == said
 
     in_virtual_time(test)()
 
@@ -220,19 +237,20 @@ def test_no_other_job_runs_again(age, fields, said):
     in_virtual_time(test)()
 
 
-async def in_stack(swarm, explicit_restarts):
+async def in_stack(swarm, explicit_restarts, run_id="r"):
     job = copy.deepcopy(swarm.service("migrate"))
     job.spec.annotations.labels[STACK] = "shop"
     await swarm.put(job)
-    await swarm.store.update(lambda tx: tx.create(Stack(id="s", name="shop", explicit_restarts=explicit_restarts)))
+    stack = Stack(id="s", name="shop", run_id=run_id, explicit_restarts=explicit_restarts)
+    await swarm.store.update(lambda tx: tx.create(stack))
 
 
-@pytest.mark.parametrize(("explicit", "expected"), [([], [1]), (["migrate"], [])])
-def test_a_job_of_a_compose_file_runs_at_most_once_only_by_its_restart_policy(explicit, expected):
+@pytest.mark.parametrize(("explicit", "run_id", "expected"), [([], "r", [1]), (["migrate"], "r", []), ([], "", [])])
+def test_a_job_of_a_compose_file_runs_at_most_once_only_by_its_restart_policy(explicit, run_id, expected):
     async def test(swarm):
         await with_database(swarm)
         await with_job(swarm, condition="CONDITION_NONE")
-        await in_stack(swarm, explicit)
+        await in_stack(swarm, explicit, run_id)
         await lose(swarm, OLDER)
         async with swarm.leading():
             await start(swarm)
