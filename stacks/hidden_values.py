@@ -33,6 +33,11 @@ def hide_values(message: Message, may_change: Callable[[str], bool]) -> None:
             _RULES[type(holder)](holder)
 
 
+def has_hidden_variables(spec: ServiceSpec) -> bool:
+    """Whether the spec lacks the value of a variable."""
+    return any(line.partition("=")[2] == MASK for _, lines in _variables(spec.task.container) for line in lines)
+
+
 def restore_variables(container: ContainerSpec, stored: ContainerSpec) -> list[str]:
     """Put the values of `stored` in place of hidden ones. Returns the names of the variables that it lacks."""
     known = {(place, line.partition("=")[0]): line for place, lines in _variables(stored) for line in lines}

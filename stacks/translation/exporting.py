@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from flota.model.networks.network_options import PREDEFINED
-from flota.specs.passwords import MASK
 from flota.specs.versions import name_of
+from flota.stacks.hidden_values import HIDDEN_CONTENT, has_hidden_variables
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.to_compose import (
     Tree,
@@ -58,6 +58,8 @@ def export(
         files.name_in(tree)
         made[name] = tree
         exported.warnings += [f"service {name}: Compose cannot express this: {each}" for each in unsupported(spec)]
+    if any(map(has_hidden_variables, specs)):
+        exported.warnings.append("the values of variables are hidden: only an operator of the stack can export them")
     exported.tree |= {"name": stack, "services": made} | some(
         networks=_networks(stack, specs, networks, network_keys), volumes=volumes
     )
@@ -151,7 +153,7 @@ class _Files:
 
     def _entry(self, section: str, name: str, key: str) -> Tree:
         config = self._configs.get(name) if section == "configs" else None
-        if config is not None and config.spec.data == MASK.encode():
+        if config is not None and config.spec.data == HIDDEN_CONTENT:
             self._exported.warnings.append(f"config {name}: its content is hidden, so the file names it as external")
         elif config is not None and config.spec.annotations.labels.get(NAMESPACE) == self._stack:
             try:

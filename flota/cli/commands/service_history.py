@@ -72,6 +72,7 @@ def _in_short(changes: tuple[Change, ...]) -> str:
 @with_session
 async def diff(session: Session, service: str, old: int | None, new: int | None, form: str | None) -> None:
     """Show the differences between revisions A and B of SERVICE; by default the previous and the current one."""
+    from flota.stacks.hidden_values import has_hidden_variables
     from flota.stacks.plan import differences
 
     found, revisions, networks = await revisions_of(session, service)
@@ -89,6 +90,8 @@ async def diff(session: Session, service: str, old: int | None, new: int | None,
         if number not in by_number:
             raise BadFlag(f"service {service} has no revision {number}: kept are {numbers[0]} to {numbers[-1]}")
     changes = differences(by_number[old].spec, by_number[new].spec, networks)
+    if is_partial := has_hidden_variables(by_number[new].spec):
+        echo("the values of variables are hidden, and were not compared", err=True)
     if form:
         from dataclasses import asdict
 
@@ -97,7 +100,7 @@ async def diff(session: Session, service: str, old: int | None, new: int | None,
         name = found.spec.annotations.name
         print_data({"service": name, "old": old, "new": new, "changes": list(map(asdict, changes))}, form)
         return
-    if not changes:
+    if not changes and not is_partial:
         echo(f"revisions {old} and {new} are the same")
     for change in changes:
         echo(f"{change.key}: {'(none)' if change.old is None else change.old} → "

@@ -6,7 +6,13 @@ update --wait`.
 
 import re
 
+import pytest
+
+from flota.manager.access import redaction
+from flota.rpc.auth.callers import Caller
+from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import Dependency, NodeAvailability, TaskState
+from flota.v1.users_pb2 import UserRole
 from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon
 
@@ -87,6 +93,19 @@ def test_history_diff_and_rollback_to_any_kept_revision(working: Daemon, flota: 
     )  # fmt: skip
     done = flota("service", "diff", "web", "1", "9")
     assert done.err == "flota: service web has no revision 9: kept are 1 to 3\n"
+
+
+def test_diff_does_not_call_hidden_values_the_same(
+    working: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create(flota, "--name", "web", "--env", "V=1", "busybox")
+    assert flota("service", "update", "-q", "--env-add", "V=2", "web").status == 0
+    done = flota("service", "diff", "web", "2", "2")
+    assert (done.lines, done.err) == (["revisions 2 and 2 are the same"], "")
+    viewer = Caller(Kind.CALLER_USER, user="val", user_role=UserRole.USER_ROLE_VIEWER)
+    monkeypatch.setattr(redaction, "current_caller", lambda: viewer)
+    done = flota("service", "diff", "web")
+    assert (done.status, done.out, done.err) == (0, "", "the values of variables are hidden, and were not compared\n")
 
 
 def test_restart_replaces_the_tasks_without_changing_the_image(working: Daemon, flota: Flota) -> None:

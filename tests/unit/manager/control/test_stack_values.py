@@ -95,6 +95,14 @@ async def test_an_export_names_a_hidden_config_as_external(swarm, user, entry):
     assert entry.items() <= exported.items()
 
 
+@pytest.mark.parametrize(("user", "variables"), [("viewer", VARIABLES), ("viewer", ""), ("ben", VARIABLES)])
+async def test_an_export_says_that_it_lacks_values(swarm, user, variables):
+    await swarm.create("", "shop_web", variables, "shop")
+    service = await read_as(swarm, user, "shop_web")
+    made = export("shop", [service.spec], {one.id: one for one in swarm.store.networks}, {})
+    assert ("values of variables are hidden" in str(made.warnings)) == (user == "viewer" and bool(variables))
+
+
 @pytest.mark.parametrize(("user", "refusal"), [("viewer", "role operator"), ("ben", "not the stack"), ("ann", None)])
 async def test_a_plan_needs_the_right_to_change_the_stack(swarm, user, refusal):
     await swarm.create("", "web", VARIABLES, "bank")
