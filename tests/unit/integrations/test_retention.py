@@ -1,6 +1,6 @@
 """Which backups a plan's counts keep."""
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 
@@ -25,13 +25,28 @@ def kept(hours, counts, diverged=(), former=()):
         ({"last": 2}, [800, 800.5]),
         ({"hourly": 2}, [130, 800.5]),
         ({"daily": 4}, [2, 25, 130, 800.5]),
-        ({"weekly": 9}, [25, 130, 800.5]),
-        ({"monthly": 9}, [2, 130, 800.5]),
-        ({"yearly": 9, "last": 2}, [2, 800, 800.5]),
+        ({"weekly": 3}, [25, 130, 800.5]),
+        ({"monthly": 3}, [2, 130, 800.5]),
+        ({"yearly": 2, "last": 2}, [2, 800, 800.5]),
     ],
 )
 def test_the_newest_backup_of_each_period_is_kept(counts, expected):
     assert kept([1, 2, 25, 130, 800, 800.5], counts) == expected
+
+
+def test_the_oldest_backup_is_kept_until_a_count_is_reached():
+    assert kept([1, 2, 25], {"daily": 3}) == [1, 2, 25]
+    assert kept([1, 2, 25, 49], {"daily": 3}) == [2, 25, 49]
+
+
+def test_a_day_that_returns_in_another_time_zone_counts_again():
+    zones = {0: 0, 21: 0, 22: 9, 23: 0}
+    times = {f"<{at}>": (START + timedelta(hours=at)).astimezone(timezone(timedelta(hours=zones[at]))) for at in zones}
+    assert expired(times, "<23>", {"daily": 3}, (), ()) == {"<0>"}
+
+
+def test_later_dates_raise_the_counts():
+    assert kept([1, 25, 49, 98, 99, 73], {"daily": 1}) == [49, 98, 99, 73]
 
 
 def test_spared_backups_displace_no_others():
