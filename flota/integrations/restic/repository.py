@@ -114,18 +114,20 @@ class Repository:
                 if parse_url(self._access.url).kind != "s3":
                     raise
             else:
+                # List the keys first: a program that takes no turn may finish its `init` at any moment.
+                keys = await self._keys()
                 if found := await self.id():
                     return found
-                await self._remove_leftovers()
+                await self._remove_leftovers(keys)
             await self._run(["init"], limit)
         return await self.id()
 
-    async def _remove_leftovers(self) -> None:
+    async def _remove_leftovers(self, keys: Iterable[str]) -> None:
         """Remove the key of an interrupted `init`, which would not fit the new repository."""
         if await self._target.names(f"{self._path}/snapshots/"):
             why = f"{self._access.url}/{self._path} has backups, but no file `config`: put it back, or move them away"
             raise ResticError(why, Outcome.DAMAGED)
-        for key in await self._keys():
+        for key in keys:
             await self._target.remove(f"{self._path}/keys/{key}")
 
     async def _keys(self) -> list[str]:
@@ -459,7 +461,10 @@ class Repository:
                     raise
                 # restic skips a snapshot that it cannot read.
                 for id in (one for one in ids if one[:8] in error.report.snapshots and _ID.fullmatch(one)):
-                    await self._target.remove(f"{self._path}/snapshots/{id}")
+                    try:
+                        await self._target.remove(path := f"{self._path}/snapshots/{id}")
+                    except ResticError as refusal:
+                        raise ResticError(f"{refusal}; delete {path} there yourself", refusal.outcome) from None
         if left := set(ids).intersection(await self._ids("snapshots")):
             raise ResticError(f"the target still has backup {min(left)[:8]}", Outcome.INCOMPLETE)
         with _advised("the backups are removed, but not their data"):

@@ -1,6 +1,7 @@
 """Shared, append-only and full targets, and unreadable backups, with real restic and without daemons."""
 
 import asyncio
+import hashlib
 import math
 import os
 import re
@@ -89,6 +90,17 @@ async def test_an_unreadable_backup_is_named_stops_retention_and_can_be_removed(
 
 
 @pytest.mark.needs("rclone")
+async def test_an_unreadable_backup_that_cannot_be_deleted_is_named_by_path(directory, stored, bucket, rules, back_up):
+    await back_up(repository(directory, "db"))
+    [file] = stored.glob("volumes/db/snapshots/*")
+    other = file.with_name(hashlib.sha256(bytes(99)).hexdigest())
+    other.write_bytes(bytes(99))
+    rules[f"^DELETE .*/{other.name}"] = REFUSED
+    with pytest.raises(ResticError, match=f"delete volumes/db/snapshots/{other.name} there yourself"):
+        await repository(bucket, "db").forget([other.name])
+
+
+@pytest.mark.needs("rclone")
 async def test_no_image_is_removed_while_the_swarms_backups_cannot_be_listed(directory, bucket, rules, back_up):
     used, _ = [(await back_up(repository(directory, images=True))).snapshot.id[:8] for _ in range(2)]
     made = await back_up(repository(directory), images=[{"snapshot_id": used}])
@@ -110,6 +122,18 @@ async def test_swarms_that_begin_at_once_share_one_repository(kind, request, sto
     ids = await asyncio.gather(*(repository(access).prepare({}) for _ in range(3)))
     assert set(ids) == {await repository(access).id()}
     assert (len(list(stored.glob("swarm/keys/*"))), os.listdir(stored)) == (1, ["swarm"])
+
+
+async def test_the_key_of_an_init_that_takes_no_turn_is_kept(directory, stored, monkeypatch):
+    names = TargetFiles.names
+
+    async def init_and_list(files, prefix):
+        if prefix == "swarm/keys/" and not (stored / "swarm").exists():
+            cheap_keys.create(stored / "swarm", PASSWORD)
+        return await names(files, prefix)
+
+    monkeypatch.setattr(TargetFiles, "names", init_and_list)
+    assert await repository(directory).prepare({})
 
 
 async def test_the_marker_of_a_lost_swarm_is_removed(directory, stored):
