@@ -40,6 +40,13 @@ from flota.cli.session import Session, with_session
 )
 @click.option("--backup", "backup_id", default="", metavar="ID", help="Backup of the swarm (default: the newest).")
 @click.option("--target", default="", metavar="NAME", help="Name of the swarm's target for URL, if it is ambiguous.")
+@click.option(
+    "--without-target",
+    "without_targets",
+    multiple=True,
+    metavar="NAME",
+    help="Begin although this target cannot be read, and may have newer backups.",
+)
 @click.option("--drill", is_flag=True, help="Rehearse: never write to a target, run a schedule or send a notification.")
 @click.option("--dry-run", is_flag=True, help="Only show the plan.")
 @force_option
@@ -56,6 +63,7 @@ async def recover(
     volumes: tuple[str, ...],
     backup_id: str,
     target: str,
+    without_targets: tuple[str, ...],
     drill: bool,
     dry_run: bool,
     force: bool,
@@ -95,6 +103,7 @@ async def recover(
         force,
         stall_timeout,
         form,
+        without_targets,
     )
     try:
         await run.recover(session, request)

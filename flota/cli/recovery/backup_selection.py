@@ -75,6 +75,16 @@ def choose_sources(recovery: Recovery, catalog: Catalog, asked: Mapping[str, Seq
             _refuse(volume, name, why, *(word for word, source in _SOURCES.items() if source == volume.source), "ID")
 
 
+def do_without_lost_targets(recovery: Recovery, catalog: Catalog) -> None:
+    """Plan each volume that has backups elsewhere without the targets that cannot be read now.
+
+    The user agrees to that before the recovery begins. A target that fails later needs a decision for each volume.
+    """
+    for volume in recovery.volumes:
+        if _candidates(volume, recovery, catalog):
+            volume.targets[:] = [one for one in volume.targets if one not in catalog.lost_targets]
+
+
 def untested(drill: Recovery) -> list[LostVolume]:
     """Return the volumes that a drill uses without restoring them."""
     return [one for one in drill.volumes if one.source in _SOURCES.values()]
@@ -265,13 +275,10 @@ def _refuse(volume: LostVolume, name: str, why: str, *choices: str) -> None:
 
 
 def _choose_newest(volume: LostVolume, name: str, found: list[Found], catalog: Catalog) -> None:
-    if error := catalog.errors.get(volume.volume.name):
+    lost = (f"target {one}: {catalog.lost_targets[one]}" for one in volume.targets if one in catalog.lost_targets)
+    if error := catalog.errors.get(volume.volume.name) or next(lost, ""):
         which = "some of its backups" if found else "its backups"
         return _refuse(volume, name, f"{which} cannot be read ({error})", _newest_id(found))
-    if not found and (lost := next((one for one in volume.targets if one in catalog.lost_targets), "")):
-        return _refuse(
-            volume, name, f"its backups cannot be read (target {lost}: {catalog.lost_targets[lost]})", "empty"
-        )
     if not found:
         return _refuse(volume, name, "it has no backup", "empty")
     complete = [one for one in found if _is_complete(one.snapshot, catalog)]

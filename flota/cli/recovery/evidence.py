@@ -5,9 +5,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.cli.recovery.backup_selection import choose_sources, full_name
+from flota.cli.recovery.backup_selection import choose_sources, do_without_lost_targets, full_name
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.inventory import State, lost_volumes
+from flota.cli.volumes.backups import described
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.restore_results import state_of
 from flota.v1.backups_pb2 import BackupSnapshot
@@ -30,8 +31,21 @@ def plan_recovery(
     for volume, conflict in _conflicts(state, volumes, later):
         volume.conflict = volume.conflict or conflict
     recovery = Recovery(nodes=state.lost_nodes(), volumes=volumes, drill=drill)
+    do_without_lost_targets(recovery, catalog)
     choose_sources(recovery, catalog, asked)
     return recovery
+
+
+def missed_backups(state: State, recovery: Recovery, catalog: Catalog, is_state_chosen: bool) -> dict[str, str]:
+    """Return, by the name of each unreadable target, a backup there that may be newer than the plan's."""
+    undecided = {one.volume.name for one in recovery.volumes if one.automatic and one.source}
+    undecided |= set() if is_state_chosen else {""}
+    missed: dict[str, str] = {}
+    for status in sorted(state.statuses, key=lambda one: one.last.time.ToNanoseconds()):
+        if status.target in catalog.lost_targets and status.volume in undecided and not recovery.drill:
+            known = f"backup {described(status.last)} or a later one" if status.HasField("last") else "a backup"
+            missed[status.target] = f"{known} of {f'volume {status.volume}' if status.volume else 'the swarm'}"
+    return missed
 
 
 def failed_tests(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:

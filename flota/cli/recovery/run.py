@@ -17,11 +17,13 @@ from flota.cli.output.screen import echo
 from flota.cli.recovery import decisions, steps
 from flota.cli.recovery.backup_selection import full_name, untested
 from flota.cli.recovery.catalog import Catalog
+from flota.cli.recovery.evidence import missed_backups
 from flota.cli.recovery.outcome import Outcome
 from flota.cli.recovery.plan import STOP_OLD_SWARM, make_plan, obstacles, print_plan, signs_of_life
 from flota.cli.recovery.target_contents import Contents, catalog_of, read_contents, read_targets
 from flota.client.formatting import seconds_of, since
 from flota.client.session import Session
+from flota.model.command_lines import shell_words
 from flota.specs.recovery import is_unfinished
 from flota.v1.backups_pb2 import BackupRepository, PlanRecoveryRequest, StartRecoveredServicesRequest
 from flota.v1.control_pb2 import GetClusterRequest, ListServicesRequest
@@ -55,6 +57,7 @@ class Request:
     force: bool
     stall_timeout: float | None
     form: str | None = None
+    without_targets: Sequence[str] = ()
 
 
 async def recover(session: Session, request: Request) -> None:
@@ -100,6 +103,14 @@ async def _begin(session: Session, request: Request, own: NodeDescription) -> di
     mapping = steps.planned_mapping(recovery, request.nodes, own.hostname)
     plan.warnings.extend(obstacles(plan, mapping, own))
     print_plan(plan, mapping, request.form)
+    missed = missed_backups(plan.state, recovery, plan.catalog, is_state_chosen=bool(request.backup_id))
+    if unaccepted := sorted(missed.keys() - {*request.without_targets}):
+        why = "; ".join(f"target {name} cannot be read, and may have {missed[name]}" for name in unaccepted)
+        remedy = shell_words(*(word for name in unaccepted for word in ("--without-target", name)))
+        why += f": restore access, or accept the backups in this plan with {remedy}"
+        if not request.dry_run:
+            raise CommandFailed(why)
+        echo(f"Warning: the recovery would stop, because {why}", err=True)
     if request.dry_run:
         return plan.targets
     warning = _DRILL if request.drill else "This machine becomes the swarm's only manager. No lost node can return."

@@ -166,6 +166,9 @@ def test_a_recovery_takes_the_newest_state_of_any_target_and_the_copies_on_a_sur
     plan = survivor.exec(["flota", *recover, "--dry-run"], timeout=400)
     assert "target first cannot be read" in plan.stderr
     assert re.search(r"data +from backup .* at second, taken .* ago", plan.stdout)
+    stopped = survivor.exec(["flota", *recover], check=False, timeout=400)
+    assert (stopped.returncode, stopped.stderr.split()[-2:]) == (1, ["--without-target", "first"])
+    assert "would stop" not in survivor.exec(["flota", *recover, "--dry-run", "--without-target=first"]).stderr
     away.rename(tmp_path / "first")
     output = survivor.flota(*recover, timeout=400)
     assert "Volume data restored from its copy on w1" in output

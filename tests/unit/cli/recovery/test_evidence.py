@@ -10,7 +10,7 @@ from flota.cli.failures import BadFlag
 from flota.cli.recovery.backup_selection import choose_sources, untested
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.decisions import ask, displaced
-from flota.cli.recovery.evidence import failed_tests, plan_recovery
+from flota.cli.recovery.evidence import failed_tests, missed_backups, plan_recovery
 from flota.cli.recovery.inventory import State
 from flota.cli.recovery.plan import possible_survivors
 from flota.cli.recovery.run import why_outdated
@@ -118,6 +118,32 @@ def test_a_missing_backup_needs_a_decision_unless_its_target_is_lost(loss):
     assert "is missing" in loss.sources()[0]
     loss.catalog.lost_targets["first"] = "no route"
     assert loss.sources() == ["a"]
+
+
+def test_a_lost_target_may_have_newer_backups_of_what_the_user_has_not_chosen(loss):
+    def missed(is_state_chosen=False, **options):
+        return missed_backups(loss.state, loss.plan(**options), loss.catalog, is_state_chosen)
+
+    loss.state.statuses.append(BackupStatus(target="first", volume="data", last={"id": "b", "time": {"seconds": 5}}))
+    loss.catalog.lost_targets["unused"] = "no route"
+    assert missed() == {}
+    loss.catalog.lost_targets["first"] = "no route"
+    assert missed()["first"].startswith("backup b ")
+    assert missed(data="a") == missed(drill=True) == {}
+    loss.state.statuses.append(BackupStatus(target="first"))
+    assert missed(data="a") == {"first": "a backup of the swarm"}
+    assert missed(is_state_chosen=True, data="a") == {}
+
+
+def test_a_continued_recovery_does_not_fall_back_to_an_older_backup(loss):
+    loss.state.statuses.append(BackupStatus(target="first", volume="data"))
+    readable = Catalog(backups=dict(loss.catalog.backups), lost_targets={"first": "no route"})
+    accepted = plan_recovery(loss.state, Timestamp(seconds=STATE_AT), readable, {})
+    loss.back_up("b", 20, target="first")
+    for plan in (accepted, interrupted := loss.plan()):
+        choose_sources(plan, readable, {})
+    assert accepted.volumes[0].snapshot_id == "a"
+    assert interrupted.volumes[0].problem.endswith("(target first: no route): decide with --volume data=a")
 
 
 @pytest.mark.parametrize(
