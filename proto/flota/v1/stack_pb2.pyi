@@ -363,7 +363,7 @@ class Stack(_message.Message):
 
     @_builtins.property
     def explicit_restarts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """StackSpec.explicit_restarts of the newest deploy from files."""
+        """StackSpec.explicit_restarts, for each service from the newest deploy whose files had it."""
 
     @_builtins.property
     def mounts(self) -> Global___Stack.Mounts: ...
