@@ -159,7 +159,7 @@ def _rounds(app: Application, rounds: int, deploy: Callable[[], float], settle: 
 
 
 def _flota(app: Application, rounds: int) -> dict[str, float]:
-    with Lab.up(f"deploy{os.getpid()}", 1, _NODES - 1) as lab:
+    with Lab.up(f"deploy{os.getpid()}", 1, _NODES - 1, encrypts=False) as lab:
         nodes, m1 = list(lab.nodes.values()), lab.node("m1")
         app.change()
         rows = {"build": app.run(m1, "flota image build -q -t alone .")}

@@ -262,7 +262,7 @@ def _booted(side: str) -> Iterator[tuple[Lab, Machines]]:
         stack.callback(machine.kill, name)
         use_loss_based_congestion_control(lab)
         if side == "flota":
-            lab._form([], swarm=True, heartbeat=0, say=lambda _: None)
+            lab._form([], swarm=True, heartbeat=0, say=lambda _: None, encrypts=False)
         else:
             _form_docker_swarm([DockerNode(node) for node in lab.nodes.values()])
         yield lab, Machines(lab, folder, disks)

@@ -138,6 +138,9 @@ def booted(side: str, managers: int, workers: int) -> Iterator[ApiSwarm]:
                 _load_image(client)
         swarm = ApiSwarm(lab, clients)
         swarm.init()
+        if side == "flota":
+            # Docker sends clear text, and its API has no such setting.
+            lab.nodes["m1"].flota("swarm", "update", "--node-tunnels", "required")
         yield swarm
 
 

@@ -213,7 +213,8 @@ def main() -> None:
     cases += [(f"{count} files", small_files(int(count))) for count in options.files.split(",") if count]
     if cases and shutil.which("rsync") is None:
         raise SystemExit("rsync is needed: apt-get install rsync")
-    with Lab.up(f"volumes{os.getpid()}", 1, 1, [options.postgres] if options.postgres else []) as lab:
+    images = [options.postgres] if options.postgres else []
+    with Lab.up(f"volumes{os.getpid()}", 1, 1, images, encrypts=False) as lab:
         if cases:
             _start_rsync(lab.node("w1"))
         for number, (words, fill) in enumerate(cases):

@@ -90,7 +90,7 @@ def release(directory: Path, version: str, *, with_tests: bool = False) -> Path:
 
 
 def lab_of(environment: Path, name: str, managers: int, workers: int, load: Sequence[Path] = ()) -> Lab:
-    """Form a swarm whose nodes all run the flota of `environment`."""
+    """Form a swarm whose nodes all run the flota of `environment`, without the tunnels that older ones lack."""
 
     def install(disks: Path) -> None:
         for node in Lab.find(name).nodes:
@@ -99,7 +99,7 @@ def lab_of(environment: Path, name: str, managers: int, workers: int, load: Sequ
 
     lab = Lab.up(name, managers, workers, furnish=install)
     try:
-        lab._form(load, swarm=True, heartbeat=0, say=lambda line: None)
+        lab._form(load, swarm=True, heartbeat=0, say=lambda line: None, encrypts=False)
     except BaseException:
         lab.down()
         raise
