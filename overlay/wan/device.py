@@ -13,9 +13,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from flota.base.processes.port_holders import is_bound
 from flota.base.wall_time import wall_time
 from flota.model.networks.node_reach import TUNNEL_PORT, probe_address_of, tunnel_address_of
 from flota.overlay.desired.tunnel_keys import SMALLEST_MTU_IPV6, OwnKeys
+from flota.overlay.errors import OverlayError
 from flota.overlay.firewall.rules import WAN_PREFIX
 from flota.overlay.kernel import namespaces
 from flota.overlay.kernel.links import (
@@ -81,6 +83,8 @@ class WanDevice:
         with RouteSocket() as node:
             if (index := node.link(self.name)) is None:
                 self._programs.end(self.name)
+                if is_bound(TUNNEL_PORT, "udp"):
+                    raise OverlayError(f"another program uses UDP {TUNNEL_PORT}; give that program another port")
                 if self._implementation == KERNEL:
                     named = [("IFLA_IFNAME", self.name), kind("wireguard", [])]
                     node.send([new_link(f"WireGuard device {self.name}", named, up=False)])

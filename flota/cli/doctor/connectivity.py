@@ -70,7 +70,8 @@ def _lost(here: str, trial: CheckedTrial, names: Names, tunnel: CheckedWay | Non
             what = f"the tunnel from {here} to {remote} is up, but a firewall drops the networks' packets in it"
             return what, f"{rule}; run flota doctor on both nodes"
         ports = f"51820 to {TUNNEL_PORT}" if trial.encrypted else str(TUNNEL_PORT)
-        advice = f"let UDP {ports} through to nodes that are not behind NAT; {rule}; run flota doctor on both nodes"
+        opening = f"let UDP {ports} through to nodes that are not behind NAT, and let no other program use it"
+        advice = f"{opening}; {rule}; run flota doctor on both nodes"
         return f"nothing passes the tunnel from {here} to {remote} and back", advice
     ports = "51820 and 51821" if trial.encrypted else "4789 (or the swarm's --data-path-port)"
     return f"nothing passes from {here} to {remote} and back", f"let UDP {ports} through both ways; {_NAT}"

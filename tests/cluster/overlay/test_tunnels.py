@@ -8,6 +8,7 @@ import pytest
 from flota.model.networks.node_reach import tunnel_address_of
 from tests.cluster.overlay.machines import Machines, Node
 from tests.cluster.overlay.tunnels import A, B, connect, machines, passes, reach_of
+from tests.cluster.waiting import wait_until
 
 __all__ = ["machines"]
 
@@ -56,6 +57,16 @@ def test_tunnels_work_through_a_firewall_and_a_relay_whose_worker_has_stopped(ma
     there.stop()
     assert "fl-wg_" not in there.sh("ip link")
     assert "FLOTA" not in there.sh("iptables-nft -S")
+
+
+def test_a_node_names_its_taken_port_and_connects_once_that_is_free(machines: Machines) -> None:
+    here, there, _ = machines.nodes
+    there.sh("ip link add other type vxlan id 1 dstport 51822; ip link set other up")
+    connect(machines, are_open=True)
+    wait_until(lambda: "another program uses UDP 51822" in str(there.call("conditions")), "the port is named")
+    there.sh("ip link delete other")
+    passes(here, A, "10.90.1.3", 1370)
+    assert "51822" not in str(there.call("conditions"))
 
 
 @pytest.mark.slow
