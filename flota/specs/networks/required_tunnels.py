@@ -48,10 +48,11 @@ class Cut(NamedTuple):
 
     @property
     def remedy(self) -> str:
-        """The suggested fix for users."""
+        """The suggested fix for users. `optional` is the last resort: it allows clear text across the Internet."""
+        is_far = any(are_apart(self.node, one, NodeTunnels.NODE_TUNNELS_REQUIRED) for one in self.others)
         return (
             "install wireguard-tools and wireguard-go there, and restart flota; "
-            "or let it send in the clear: flota swarm update --node-tunnels optional"
+            f"or let it send in the clear: flota swarm update --node-tunnels {'optional' if is_far else 'required'}"
         )
 
 

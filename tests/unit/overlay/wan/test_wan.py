@@ -127,6 +127,14 @@ def test_only_a_single_machine_needs_no_wireguard(count, is_cut_off):
     )
 
 
+@pytest.mark.parametrize(("address", "policy"), [("10.0.0.2", "required"), ("203.0.113.9", "optional")])
+def test_a_node_without_wireguard_is_offered_the_strictest_policy_that_connects_it(address, policy):
+    without = node("w1", address)
+    without.description.reach.ClearField("key")
+    [cut] = node_tunnels([node("m1", "10.0.0.1"), without], NodeTunnels.NODE_TUNNELS_ALWAYS)
+    assert cut.advice.endswith(f"--node-tunnels {policy}")
+
+
 def test_a_node_without_a_tunnel_key_gets_no_tunnel_assignments():
     keyless = node("w1", "203.0.113.9")
     keyless.description.reach.ClearField("key")
