@@ -47,6 +47,7 @@ nav:
           - guides/canaries.md
           - guides/git.md
           - guides/ci.md
+          - guides/environments.md
           - guides/from-compose.md
           - guides/images.md
           - guides/secrets.md

@@ -338,9 +338,8 @@ def test_one_module_defines_each_rule_of_the_life_cycle() -> None:
 
 # The questions that a part of the scheduler's filters answers, and the modules that ask them.
 PLACEMENT_QUESTIONS = {
-    "On how many nodes can a global service reserve room, also after they return?": "access/quotas",
     "which nodes get a task of a global service": "rollout/slots rollout/status services/task_images reboots/checks "
-    "modes/global_services modes/jobs supervision/disruption update/stalls",
+    "modes/global_services modes/jobs supervision/disruption update/stalls access/quotas",
     "whether a task must leave its node": "services/service_tasks model/task_version lost_nodes/returned "
     "scheduler/slot_reservations findings/data findings/nodes moves/decide moves/loop",
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
