@@ -27,7 +27,7 @@ NOT_INDEXED = {
     "a record of the past": """
         Decision.by TaskStatus.applied_by StackRun.started_by Acknowledgement.by Renumbering.network_ids
         ServiceHistory.granted_images BackupTarget.retired_secret_ids DeployQueue.Waiter.started_by
-        Node.removed_images OneOff.user
+        Node.removed_images OneOff.user Stack.Mounts.external_secrets FirewallExemptions.Ports.owner
     """,
     "ends by itself when its user is removed": "StackRun.owner Cluster.sessions",
     "a path, node, task or backup target": """
