@@ -9,7 +9,7 @@ from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.volumes.commands import acceptance
 from flota.manager.volumes.commands.data_calls import DataCalls
 from flota.manager.volumes.commands.stack_data import StackData
-from flota.model.stack_names import covers
+from flota.model.stack_names import covers, is_prefix
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.ownership import STACK
@@ -89,8 +89,10 @@ class VolumeCalls(DataCalls, volumes_pb2_grpc.NodeVolumesServicer):
         if not (stacks := current_caller().stacks):
             return await self._nodes.ask(node, method, asked, PruneVolumesResponse)
         pruned, wanted = PruneVolumesResponse(), asked.labels.get(STACK)
-        found = await self._nodes.ask(node, f"{_SERVICE}ListVolumes", ListVolumesRequest(), ListVolumesResponse)
-        present = {wanted} if wanted else {volume.labels.get(STACK, "") for volume in found.volumes}
+        present = {wanted} if wanted else set(stacks)
+        if not wanted and any(map(is_prefix, stacks)):
+            found = await self._nodes.ask(node, f"{_SERVICE}ListVolumes", ListVolumesRequest(), ListVolumesResponse)
+            present |= {volume.labels.get(STACK, "") for volume in found.volumes}
         for stack in sorted(one for one in present if covers(stacks, one)):
             asked.labels[STACK] = stack
             part = await self._nodes.ask(node, method, asked, PruneVolumesResponse)

@@ -1,5 +1,7 @@
 """Which volumes an operator of a stack may create, mount and prune."""
 
+from dataclasses import replace
+
 import pytest
 
 from flota.manager.access.volume_rights import admit_volume
@@ -45,13 +47,14 @@ async def test_an_operator_creates_no_volume_with_driver_options_or_for_another_
         await VolumeCalls(swarm.store, worker, SystemClock()).CreateVolume(request, None)
 
 
-async def test_an_operator_prunes_only_the_volumes_of_their_stacks(swarm, worker):
+@pytest.mark.parametrize("entry", ["shop", "sh*"])
+async def test_an_operator_prunes_only_the_volumes_of_their_stacks(swarm, worker, entry):
     manager = VolumeCalls(swarm.store, worker, SystemClock())
     set_caller(Caller(Kind.CALLER_LOCAL))
     for stack in ("shop", "blog"):
         fields = {"name": f"{stack}_data", "labels": {STACK: stack}}
         await manager.CreateVolume(CreateNodeVolumeRequest(node_id="w1", request=fields), None)
-    set_caller(SHOP_OPERATOR)
+    set_caller(replace(SHOP_OPERATOR, stacks=frozenset([entry])))
     await manager.PruneVolumes(PruneNodeVolumesRequest(node_id="w1", request={"all": True}), None)
     assert [volume.name for volume in worker.volumes.all()] == ["blog_data"]
 
