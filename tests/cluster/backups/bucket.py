@@ -1,7 +1,7 @@
 """A real S3 server on loopback, behind a proxy that fails chosen requests."""
 
 import http.client
-import socket
+import re
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -25,18 +25,13 @@ Fault = tuple[int, str]
 def s3_server(root: Path) -> Iterator[int]:
     """Serve the directory `root`/bucket, and yield the port. The server reads each directory only once."""
     (root / "bucket").mkdir(parents=True, exist_ok=True)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-
-    def listens():
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
-    flags = f"--quiet --config /dev/null --addr 127.0.0.1:{port} --auth-key backup,s3cret-s3cret"
-    with subprocess.Popen([TOOLS["rclone"], "serve", "s3", *flags.split(), root], stderr=subprocess.DEVNULL) as server:
+    # The server chooses its port: another test may take one that is chosen in advance.
+    flags = "--config /dev/null --addr 127.0.0.1:0 --auth-key backup,s3cret-s3cret"
+    command, log = [TOOLS["rclone"], "serve", "s3", *flags.split(), root], root.with_suffix(".log")
+    with log.open("w") as errors, subprocess.Popen(command, stderr=errors) as server:
         try:
-            wait_until(listens, "the S3 server", step=0.02)
-            yield port
+            found = wait_until(lambda: re.search(r"//127\.0\.0\.1:(\d+)/", log.read_text()), "the S3 server", step=0.02)
+            yield int(found[1])
         finally:
             server.kill()
 
