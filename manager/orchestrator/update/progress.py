@@ -17,8 +17,10 @@ from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, is_skip
 from flota.model.task_states import is_wanted
 from flota.specs.rollout.lifecycle import is_started_and_healthy, is_unschedulable
 from flota.specs.rollout.monitoring import ran_since
+from flota.specs.services.quorums import has_members
 from flota.specs.services.service_tasks import ended_as_expected
 from flota.specs.syntax.wait_for_ports import declared_ports
+from flota.specs.volumes.writers import data_mounts, is_on_server
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig
 
@@ -102,12 +104,17 @@ class Progress:
     def _stranded_slots(self, judged: list[tuple[Slot, Verdict]]) -> set[Key]:
         """Return the slots that wait on a drained node, provided that other slots can test the version and serve."""
         stranded = {slot.key for slot, verdict in judged if is_stranded(slot, verdict, self.world)}
-        if not stranded:
-            return stranded
+        # A drain stops a member itself, when its quorum can spare it.
+        if not stranded or has_members(self.service.spec):
+            return set()
         useless = {slot.key for slot, one in judged if one.is_bad or is_skippable(slot, one, self.world)} | stranded
         starting = {slot.key for slot, verdict in judged if verdict.outcome is Outcome.STARTING}
-        others = (slot for slot in self.live if slot.key not in useless)
-        return stranded if any(slot.has_healthy_task or slot.key in starting for slot in others) else set()
+        serving = {slot.key for slot in self.live if slot.has_healthy_task or slot.key in starting} - useless
+        old_tasks = (task for slot in self.live if slot.key in stranded for task in slot.live)
+        if all(slot.key in useless for slot in self.dirty) and any(map(_has_local_data, old_tasks)):
+            # Only their stop is left. Replicas with data may form an undeclared quorum, so most have to remain.
+            return stranded if 2 * len(serving) > len(self.live) else set()
+        return stranded if serving else set()
 
     def _is_busy(self, slot: Slot) -> bool:
         """Whether the slot counts against parallelism."""
@@ -141,6 +148,11 @@ class Progress:
             return True
         is_rejected = verdict.task.status.state == TaskState.TASK_STATE_REJECTED
         return is_rejected and replacement.awaits_images(new_task, slot.live, self.world)
+
+
+def _has_local_data(task: Task) -> bool:
+    is_local = (not is_on_server(mount.volume_driver.options) for mount in data_mounts(task.spec.container.mounts))
+    return any(is_local) or bool(task.status.container.held_volumes)
 
 
 def up_to_date_task(service: Service, slot: Slot, world: World) -> Task | None:

@@ -17,7 +17,7 @@ from functools import cache
 from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
 from flota.manager.homes.placement import maintenance
-from flota.manager.homes.placement.homes import bindings, homes_of
+from flota.manager.homes.placement.homes import homes_of
 from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
@@ -271,9 +271,7 @@ def is_stranded(slot: Slot, verdict: Verdict, world: World) -> bool:
     task, others = verdict.task, slot.others(verdict.task)
     if verdict.outcome not in (Outcome.STARTING, Outcome.LATE) or not is_unschedulable(task) or task.room_after:
         return False
-    return bool(others) and all(
-        must_leave(world.node(old.node_id)) and not bindings(old, world.tables) for old in others
-    )
+    return bool(others) and all(must_leave(world.node(old.node_id)) for old in others)
 
 
 def _has_lost_task(slot: Slot, task: Task, world: World) -> bool:

@@ -13,9 +13,9 @@ from tests.unit.worker.node import virtual
 DRAIN, ACTIVE = NodeAvailability.NODE_AVAILABILITY_DRAIN, NodeAvailability.NODE_AVAILABILITY_ACTIVE
 
 
-def one_per_node(version, replicas=3, order="start-first"):
+def one_per_node(version, replicas=3, order="start-first", **keys):
     deploy = {"replicas": replicas, "placement": {"max_replicas_per_node": 1}, "update_config": {"order": order}}
-    return file(web=app(version, deploy=deploy))
+    return file(web=app(version, deploy=deploy, **keys))
 
 
 def versions(world):
@@ -51,6 +51,26 @@ async def test_the_task_on_a_drained_node_runs_on_unless_others_have_proven_the_
         await world.deploy(one_per_node(version, nodes), wait=700)
         assert world.outcome != "completed"
         assert versions(world)[node] == "1"
+
+
+@pytest.mark.parametrize(
+    ("volumes", "drained", "running"),
+    [(["data:/d"], 2, "112"), (["/srv/d:/d"], 2, "112"), (["data:/d"], 1, "22"), ([], 2, "2")],
+)
+@virtual
+async def test_replicas_with_data_on_drained_nodes_stop_only_if_most_replicas_remain(volumes, drained, running):
+    async with followed(1, Shop, nodes=3) as world:
+        await world.deploy(one_per_node(1, volumes=volumes), wait=60)
+        nodes = sorted(versions(world))[:drained]
+        for node in nodes:
+            await world.set_availability(node, DRAIN)
+        await asyncio.sleep(10)
+        await world.deploy(one_per_node(2, volumes=volumes), wait=120)
+        assert "".join(sorted(versions(world).values())) == running
+        for node in nodes:
+            await world.set_availability(node, ACTIVE)
+        await asyncio.sleep(120)
+        assert (world.outcome, list(versions(world).values())) == ("completed", ["2"] * 3)
 
 
 def migrating(version, **keys):
