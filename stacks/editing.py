@@ -26,6 +26,7 @@ from flota.stacks.fields import GENERATE
 from flota.stacks.model import Stack, StackState
 from flota.stacks.source import HIDDEN, source_of
 from flota.stacks.translation.names import IMAGE, check_stack_name, scoped
+from flota.stacks.translation.objects import SOURCES
 from flota.stacks.translation.protections import profile_path
 from flota.stacks.translation.stack import translate
 from flota.v1.specs_pb2 import ServiceSpec
@@ -194,6 +195,10 @@ class _Completer:
                 self._keep_profile(key, service, spec)
         for section in ("secrets", "configs"):
             for key, entry, location in _entries(tree, section):
+                if section == "secrets" and self._is_generated(key):
+                    # Only Docker Compose reads the source, whose value may be hidden or not stored.
+                    for source in SOURCES:
+                        entry.drop(source)
                 self._keep_content(section, key, entry, location)
         for section in (key for key in tree if not key.startswith("x-")):
             for text, location in _texts(tree[section], SourceLocation(tree.place, ()).of(tree, section)):
@@ -210,6 +215,10 @@ class _Completer:
 
     def _is_unchanged(self, *path: str) -> bool:
         return path in self._old and self._old[path] == self._new.get(path)
+
+    def _is_generated(self, key: str) -> bool:
+        settings = [entry[GENERATE] for entry in self._new.get(("secrets", key), ()) if GENERATE in entry]
+        return bool(settings) and settings[-1] not in (None, False)
 
     def _stays_disabled(self, key: str) -> bool:
         return scoped(self._name, key) not in self._specs and self._is_unchanged("services", key, "profiles")
@@ -262,8 +271,7 @@ class _Completer:
     def _keep_content(self, section: str, key: str, entry: Map, location: SourceLocation) -> None:
         """Make an unchanged secret or config with unknown content an external reference to its deployed version."""
         is_unknown = "file" in entry or "environment" in entry or self._lack(entry.get("content"))
-        is_generated = entry.get(GENERATE) not in (None, False)
-        if not is_unknown or is_generated or entry.get("external") or not self._is_unchanged(section, key):
+        if not is_unknown or entry.get("external") or not self._is_unchanged(section, key):
             return
         name = str(entry.get("name") or scoped(self._name, key)).replace(f"${{{PROJECT_NAME}}}", self._name)
         existing, word = self._deployed.existing, section.removesuffix("s")

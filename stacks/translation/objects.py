@@ -22,7 +22,7 @@ from flota.stacks.versions import GENERATED
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, IpamConfig
 
-_SOURCES = ("file", "environment", "content")
+SOURCES = ("file", "environment", "content")
 # Options of a bridge with their default values. An overlay network behaves in the same way.
 _BRIDGE_DEFAULTS = {
     "com.docker.network.bridge.default_bridge": "false",
@@ -109,7 +109,7 @@ def use_sources(stack: str, secrets: Iterable[SecretSpec], project: Project) -> 
     """
     tree, specs = project.tree, {spec.annotations.name: spec for spec in secrets}
     for key, entry in tree.get("secrets", {}).items():
-        if GENERATE in entry and any(source in entry for source in _SOURCES):
+        if GENERATE in entry and any(source in entry for source in SOURCES):
             location = SourceLocation(tree.place, ()).of(tree, "secrets").of(tree["secrets"], key)
             spec = specs[object_name(stack, key, entry, location)]
             spec.ClearField("generate_length")
@@ -136,7 +136,7 @@ def _check(word: str, spec: SecretSpec | ConfigSpec, entry: Map, location: Sourc
     spend(CONTENT, len(spec.data), location.place)
     with refusing(entry, location, FILE):
         check_file_head(word, spec)
-    source = next(key for key in (*_SOURCES, GENERATE) if key in entry)
+    source = next(key for key in (*SOURCES, GENERATE) if key in entry)
     with refusing(entry, location.of(entry, source), FILE):
         check_file_spec(word, spec)
 

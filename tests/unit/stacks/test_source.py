@@ -88,6 +88,18 @@ def test_inline_content_is_hidden_however_it_is_written(secrets: str) -> None:
         assert read_edited("shop", text, deployed(stack)).secrets == []
 
 
+@pytest.mark.parametrize(
+    "source", ["content: marked", "content: '${TOKEN}'", "file: 'key${TAG}'", "environment: TOKEN"]
+)
+def test_an_edit_does_not_need_the_source_of_a_generated_secret(source: str) -> None:
+    both = loaded(f"{WEB}secrets: {{a: {{x-generate: true, {source}}}}}")
+    overridden = loaded(WEB + "secrets: {a: {x-generate: true}}", f"secrets: {{a: {{{source}}}}}")
+    for stack in (both, overridden):
+        assert read_edited("shop", stack.source.text, deployed(stack)).secrets == stack.secrets
+    with pytest.raises(ComposeError):
+        read_edited("shop", both.source.text.replace("x-generate: true", "x-generate: false"), deployed(both))
+
+
 def test_the_content_of_a_secret_that_a_later_file_removes_is_hidden() -> None:
     assert "mark" not in loaded(WEB + "secrets: {a: {content: mark}}", "secrets: !reset {}").source.text
 
