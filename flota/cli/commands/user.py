@@ -96,12 +96,16 @@ def quota_of(max_cpus: str | None, max_memory: str | None) -> Quota:
     )
 
 
-def check_quota_kept(user: User, asked: Quota) -> None:
-    """Raise CommandFailed if the leader has ignored the quota."""
+async def check_supported(session: Session, entries: Iterable[str], quota: Quota | None = None) -> None:
+    """Raise CommandFailed if the leader may be one that would ignore a prefix or the quota."""
     from flota.model import features
+    from flota.v1.control_pb2 import GetClusterRequest
 
-    if (asked.nano_cpus or asked.memory_bytes) and not user.HasField("quota"):
-        raise CommandFailed(f"user {user.name} exists without a quota: {features.refusal(None, features.QUOTAS)}")
+    has_cap = quota is not None and bool(quota.nano_cpus or quota.memory_bytes)
+    if has_cap or any(map(is_prefix, entries)):
+        cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        if not features.supports(cluster, feature := features.QUOTAS if has_cap else features.STACK_PREFIXES):
+            raise CommandFailed(features.refusal(cluster, feature))
 
 
 def quota_fields(cap: Quota, reserved: Quota) -> dict[str, str]:
@@ -220,10 +224,10 @@ async def create(
     wanted = UserRole.Value(f"USER_ROLE_{role.upper()}")
     life = duration_of(expires or (_LIFE_FOR_CI if ci else None))
     quota, covered = quota_of(max_cpus, max_memory), await covered_stacks(session, stacks)
+    await check_supported(session, stacks, quota)
     answer = await session.users.CreateUser(
         CreateUserRequest(name=name, role=wanted, csr=csr, stacks=stacks, life=life, quota=quota)
     )
-    check_quota_kept(answer.user, quota)
     for line in covered:
         echo(line, err=True)
     if ci:

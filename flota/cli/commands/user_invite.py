@@ -9,7 +9,7 @@ import click
 from flota.cli import completion
 from flota.cli.commands.user import (
     ROLES,
-    check_quota_kept,
+    check_supported,
     covered_stacks,
     duration_of,
     manager_option,
@@ -72,6 +72,7 @@ async def invite(
     from flota.v1.users_pb2 import InviteUserRequest
 
     request = InviteUserRequest(name=name, role=_role(role), stacks=stacks, life=duration_of(expires))
+    await check_supported(session, stacks)
     covered = await covered_stacks(session, stacks)
     answer = await session.users.InviteUser(request)
     for line in covered:
@@ -143,9 +144,9 @@ async def update(
     request = UpdateUserRequest(name=name, role=_role(role), all_stacks=all_stacks, stacks=stacks, quota=quota)
     request.add_stacks.extend(stack_add)
     request.remove_stacks.extend(stack_rm)
+    await check_supported(session, stack_add or stacks, quota)
     covered = await covered_stacks(session, (*stacks, *stack_add))
     user = (await session.users.UpdateUser(request)).user
-    check_quota_kept(user, quota)
     echo(name)
     for line in covered:
         echo(line, err=True)
