@@ -32,6 +32,7 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.errors import BadValue
 from flota.specs.findings import Finding, Severity
+from flota.specs.ownership import GENERATED
 from flota.specs.rollout.slots import has_failed_for_good
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.versions import (
@@ -48,6 +49,7 @@ from flota.stacks.plan import DeployPlan, plan
 from flota.stacks.records import CONVERGED, stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
 from flota.stacks.unapplied import settle_profiles
+from flota.stacks.versions import choose_generated
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.stack_pb2 import DeployInput, StackChange
@@ -226,6 +228,14 @@ class _Planner:
             if (name := spec.annotations.name) in unreadable and not spec.generate_length:
                 text = f"the content of secret {name} is not compared with the file: your role may not read it"
                 self.warnings.append(text)
+            elif spec.data and GENERATED in spec.annotations.labels:
+                # Only a take-over sends the source of a generated secret.
+                kept = seen.secrets.get(choose_generated(name, seen.secrets, ()).name)
+                if kept is not None and kept.spec.data != spec.data:
+                    self.warnings.append(
+                        f"secret {name} exists and keeps its value, which is not the one that Docker has used; "
+                        f"to store that one, first run: flota secret rm {shell_words(kept.spec.annotations.name)}"
+                    )
         self.warnings += resolution.warnings
         tasks = {name: store.tasks.by("service", service.id) for name, service in services.items()}
         nodes = {node.id: node for node in store.nodes}
