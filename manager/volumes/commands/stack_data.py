@@ -21,7 +21,7 @@ from flota.model.stack_names import stack_by_prefix
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
+from flota.specs.ownership import SHARED, STACK
 from flota.specs.versions import full_name, name_of
 from flota.stacks.versions import is_generated
 from flota.v1.local_pb2 import ListVolumesRequest, ListVolumesResponse, RemoveVolumeRequest, RemoveVolumeResponse
@@ -123,8 +123,11 @@ class StackData:
         declared = _declarations(mounts, name)
         if not all(declared):
             return "it is external"
-        if label and label != self.stack:
-            return f"it belongs to stack {label}"
+        owner = label or stack_by_prefix(name, [self.stack]) or stack_by_prefix(name, stacks)
+        if owner and owner != self.stack:
+            return f"it belongs to stack {owner}"
+        if not label and SHARED in volume.labels:
+            return "an admin has made it outside the stack, and shares it"
         # A template also matches names to which it has never expanded.
         if not declared or not (label or name in mounts):
             return f"no recorded deploy has mounted it (to remove it: flota volume rm {shell_words(volume.name)})"

@@ -5,13 +5,15 @@ import pytest
 from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import history, lock
 from flota.manager.controllers.stacks.admission import Submission
+from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.controllers.stacks.runner import Runner
 from flota.manager.homes.placement.stack_volumes import matches
 from flota.manager.volumes.commands.stack_data import StackData
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
-from flota.specs.ownership import STACK
+from flota.specs.ownership import SHARED, STACK
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.records import KEPT
+from flota.stacks.translation.objects import use_sources
 from flota.stacks.translation.stack import translate
 from flota.v1.objects_pb2 import Node
 from flota.v1.stack_pb2 import DeployInput, RunOptions
@@ -139,10 +141,31 @@ async def test_what_is_not_the_stacks_alone_stays(world):
     assert before - world.left() == {"shop_shared"}
 
 
+async def test_a_volume_without_a_stacks_label_stays_if_it_is_shared_or_has_another_stacks_name(world):
+    world.workers["w1"].volumes.create_files(Volume("fixtures", CREATED, {SHARED: "shop"}))
+    world.workers["w1"].volumes.create_files(Volume("shop_own", CREATED, {SHARED: "blog", STACK: "shop"}))
+    await world.put("blog_dump", stack="")
+    await world.run("blog", file())
+    await world.run("shop", file("name: fixtures", "name: blog_dump", "name: shop_own"))
+    assert len((await world.remove()).kept) == 2
+    assert world.left() == {"fixtures", "blog_dump"}
+
+
 async def test_a_generated_secret_that_became_external_stays(world):
     await world.run("shop", file(secret="x-generate: true"))
     await world.run("shop", file(secret="name: shop_s, external: true"))
     assert not (await world.remove()).secrets
+
+
+@pytest.mark.parametrize(("existing", "is_warned"), [("x-generate: true", True), ("content: old", False), ("", False)])
+async def test_a_take_over_is_warned_of_a_remaining_secret_with_another_value(world, existing, is_warned):
+    await world.run("shop", file(secret=existing))
+    project = load([Source("compose.yml", file(secret="x-generate: true, content: old"))], "/none", {}, name="shop")
+    stack = translate(project, "shop")
+    use_sources(stack.name, stack.secrets, project)
+    with world.swarm.operations.begin(caller_of(Owner())) as op:
+        planned = await make_plan(world.store, op, "shop", DeployInput(spec=stack.to_message(), resolve_image="never"))
+    assert any("flota secret rm shop_s" in text for text in planned.warnings) == is_warned
 
 
 async def test_an_operator_removes_nothing_that_was_made_outside_their_stack(world):
