@@ -90,6 +90,9 @@ def _create_what_the_page_assumes(swarm: Daemon, flota: Flota, commands: list[li
     node = copy.deepcopy(swarm.cluster.node("w1"))
     node.description.subnets.append("10.0.0.0/24")
     swarm.run(swarm.cluster.put(node))
+    for node in map(copy.deepcopy, list(swarm.cluster.store.nodes)) if "--node-tunnels" in text else ():
+        node.description.reach.key.SetInParent()
+        swarm.run(swarm.cluster.put(node))
     swarm.run(swarm.cluster.put(BackupTarget(id="nas", name="nas", url="/mnt/nas")))
     for kind, name in set(re.findall(r"--(secret|config)\S* source=([\w-]+)", text)):
         flota(kind, "create", name, __file__)

@@ -16,7 +16,7 @@ async def test_a_caller_that_disconnects_before_the_response_is_not_logged():
         raise grpc.aio.InternalError("execute_batch failed")
 
     method, handler = methods()["/flota.v1.Control/ListServices"], grpc.unary_unary_rpc_method_handler(answer)
-    call = guarded(method, handler, lambda *_: Caller(Kind.CALLER_LOCAL), {}, None).unary_unary
+    call = guarded(method, handler, lambda *_: Caller(Kind.CALLER_LOCAL), {}, None, None).unary_unary
     with capture_logs() as logs, pytest.raises(grpc.aio.InternalError):
         await call(b"", None)
     assert logs == []

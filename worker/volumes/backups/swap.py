@@ -69,7 +69,8 @@ def _swap_one(volumes: Volumes, one: VolumeSwap) -> None:
         failure_marks.move(data.parent, kept.parent)
         volume = volumes.get(one.name) or Volume(one.name, "")
         volumes.write(Volume(one.kept, datetime.now(UTC).isoformat(), volume.labels))
-        origins.record(restored.parent, volume, origins.recorded(kept.parent, volume))
+        if former := origins.recorded(kept.parent, volume):
+            origins.record(restored.parent, volume, former)
         # The former data is kept, so the restored data may replace its copies and backups.
         histories.supersede(kept, restored)
         restored.rename(data)
