@@ -67,7 +67,10 @@ async def test_no_older_copy_is_offered_for_a_restored_home_that_waits(world, ho
 
 @with_database("", "schedule=@every 10s,keep-last=2")
 async def test_lost_attributes_raise_no_alarm_and_the_old_copy_is_pruned(world, home, other):
-    await begin_move(world, "db", other.id)
+    # A move is refused while a backup reads the volume.
+    async with asyncio.timeout(10):
+        while await begin_move(world, "db", other.id):  # noqa: ASYNC110 - the backup has no event here
+            await asyncio.sleep(0.1)
     await asyncio.sleep(20)
     await drop_attributes(other)
     await asyncio.sleep(45)
