@@ -14,4 +14,6 @@ class Allowed(NamedTuple):
     lines: str
 
 
-ALLOWED: list[Allowed] = []
+ALLOWED: list[Allowed] = [
+    Allowed("`user ls` and `whoami` show the use", r"^(user ls|whoami)", r'^\+out .*\.(CPUs|Memory) = ""'),
+]

@@ -140,5 +140,5 @@ async def test_a_config_keeps_the_sharing_set_by_hand_until_a_file_has_named_it(
 
 def test_the_sharing_of_a_config_that_an_earlier_release_has_deployed_is_unknown() -> None:
     revisions = [StoredRevision(content=pack(StackRevision(objects=["config old"])))]
-    assert not LastDeploys(revisions).unnamed_sharing("config old", frozenset({"blog"}))
-    assert LastDeploys(revisions).unnamed_sharing("config by-hand", frozenset({"blog"})) == {"sharing with blog"}
+    assert not LastDeploys(revisions).unnamed_sharing("config old", {SHARED: "blog"})
+    assert LastDeploys(revisions).unnamed_sharing("config by-hand", {SHARED: "blog"}) == {"sharing with blog"}
