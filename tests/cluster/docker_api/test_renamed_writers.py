@@ -6,16 +6,17 @@ from tests.cluster.docker_api.transcripts import DEBIAN
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.needs("docker"), pytest.mark.xdist_group("gateway")]
-SERVICE = "{image: busybox, init: true, command: sleep 9999, volumes: ['rows:/data']}"
+# Each service gets its own command, because a new writer with the same one is refused at once.
+SERVICE = "{image: busybox, init: true, command: [sh, -c, sleep 9999, NAME], volumes: ['rows:/data']}"
 
 
 def test_a_new_writer_waits_until_the_other_one_is_declared_or_pruned(swarm, client, tmp_path):
     node, file = swarm.nodes["m1"], tmp_path / "compose.yml"
 
     def deploy(names, *flags):
-        services = ", ".join(f"{name}: {SERVICE}" for name in names.split())
+        services = ", ".join(f"{name}: {SERVICE.replace('NAME', name)}" for name in names.split())
         file.write_text(f'{{version: "3.8", services: {{{services}}}, volumes: {{rows: {{}}}}}}')
-        docker = ("timeout", "120", DEBIAN, "-H", "unix:///run/flota/docker.sock")
+        docker = ("timeout", "120", str(DEBIAN), "-H", "unix:///run/flota/docker.sock")
         node.exec([*docker, "stack", "deploy", "--resolve-image=never", *flags, "-c", str(file), "renamed"])
 
     def running():
