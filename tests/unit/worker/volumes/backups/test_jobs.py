@@ -1,7 +1,6 @@
 """A worker's backups and restores, with real directories and the simulations' restic."""
 
 import os
-import shutil
 import stat
 from contextlib import nullcontext
 from random import Random
@@ -12,26 +11,19 @@ import pytest
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
 from flota.manager.clock import SystemClock
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.v1 import types_pb2
-from flota.v1.backups_pb2 import BackupRepository, ForgetSnapshotsRequest, RestoreSnapshotRequest, SaveVolumeRequest
+from flota.v1.backups_pb2 import ForgetSnapshotsRequest, SaveVolumeRequest
 from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.runtime import mounts, processes
 from flota.worker.runtime.processes import Completed
 from flota.worker.volumes import driver_mounts, histories
 from flota.worker.volumes.backups import external, restored
-from flota.worker.volumes.backups.calls import BackupServicer
-from flota.worker.volumes.store import Volume, Volumes
+from flota.worker.volumes.store import Volume
 from tests.simulation.volumes.restic import Restic
+from tests.unit.worker.volumes.backups.worker import CREATED, Worker, repository
 from tests.unit.worker.volumes.transfer.trees import write_at
-
-CREATED = "2026-01-01T00:00:00+00:00"
-
-
-def repository(name="data"):
-    return BackupRepository(url="/nas", volume=name, password=b"x")
 
 
 def request(name="data", task_id="task", **plan):
@@ -43,40 +35,6 @@ def request(name="data", task_id="task", **plan):
         scheduled_by="db",
         users={"services": ["db"]},
     )
-
-
-class Worker:
-    """`steps` lists commands and freezes. The task writes again as soon as it is thawed."""
-
-    def __init__(self, state):
-        self.volumes, self.steps = Volumes(state / "volumes"), []
-        self.calls = BackupServicer(state, "w1", self, self._take_state)
-        for name in ("data", "logs"):
-            self.volumes.create_files(
-                Volume(name, CREATED, {"stack": "shop", ANONYMOUS if name == "logs" else "b": ""})
-            )
-            self.rows(name).write_text(name)
-
-    def rows(self, name="data"):
-        return self.volumes.mountpoint(name) / "rows"
-
-    async def execute(self, task_id, argv, limit):
-        self.steps.append(argv[-1])
-        return Completed(int(argv[-1] == "false"), "first\nlast")
-
-    async def _take_state(self, into, pause):
-        self.steps.append((*into, pause))
-        for name, path in into.items():
-            shutil.copytree(self.volumes.mountpoint(name), path)
-            self.rows(name).write_text("later")
-
-    async def restore(self, snapshot, name, of="data"):
-        await self.calls.RestoreSnapshot(
-            RestoreSnapshotRequest(repository=repository(of), snapshot=snapshot, name=name), None
-        )
-
-    async def listed(self):
-        return [backup.id for backup in (await self.calls.ListSnapshots(repository(), None)).snapshots]
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from flota.specs.errors import BadValue
 from flota.specs.volumes.backup_paths import normalized
 from flota.v1.backups_pb2 import BackupRepository, SaveVolumeRequest, SnapshotFilesRequest
 from flota.worker.volumes.backups.single_files import put_back
-from tests.unit.worker.volumes.backups.test_jobs import Worker
+from tests.unit.worker.volumes.backups.worker import Worker
 
 CHEAP_KEYS = Path(__file__).parents[4] / "cluster/backups/bin"
 ODD = ["a*", "a[1]", "a\\b", "a, $HOME "]
