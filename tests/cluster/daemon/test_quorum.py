@@ -12,7 +12,8 @@ async def test_without_a_quorum_the_cli_shows_stale_data_the_missing_managers_an
     daemons: list[Daemon],
 ) -> None:
     first, second, third = daemons
-    begun = await first.init()
+    # These daemons have no overlay, and so no tunnels.
+    begun = await first.init(spec={"node_tunnels": "NODE_TUNNELS_REQUIRED"})
     joined = [await daemon.join(begun.tokens.manager, begun.address) for daemon in (second, third)]
     await create_service(first, "web")
     assert (await flota(first, "node", "ls")).err == ""
