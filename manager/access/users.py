@@ -202,7 +202,7 @@ class Users(users_pb2_grpc.UsersServicer):
         answer = GetCallerResponse(cluster_id=cluster.id, managers=self._managers(), root=roots_of(cluster))
         if (user := cluster.users.get(current_caller().user)) is not None:
             answer.user.CopyFrom(user)
-            if reserved := quotas.uses(self._store.trial(), [user]).get(user.name):
+            if user.HasField("quota") and (reserved := quotas.uses(self._store.trial(), [user]).get(user.name)):
                 answer.reserved.CopyFrom(reserved)
             if request.certificate:
                 certificate = user_certificates.parse(request.certificate)

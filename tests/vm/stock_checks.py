@@ -132,13 +132,14 @@ def encryption(swarm: StockSwarm) -> None:
     same("the encrypted network's requests are readable on the wire", b"confidential" in packets, False)
 
 
-def packets_between(capture: bytes, *addresses: str) -> Iterator[bytes]:
+def packets_between(capture: bytes, one: str, other: str) -> Iterator[bytes]:
     """Yield the Ethernet frames of a pcap-savefile(5) whose IPv4 source and destination are the two addresses."""
-    ends, place = set(map(socket.inet_aton, addresses)), 24
+    first, second, place = socket.inet_aton(one), socket.inet_aton(other), 24
     while place + 16 <= len(capture):
         [size] = struct.unpack_from("=I", capture, place + 8)
         frame = capture[place + 16 : place + 16 + size]
-        if {frame[26:30], frame[30:34]} == ends:
+        # QEMU 7.2 dumps a tap device's virtio header before the frame, so the addresses have no fixed offset.
+        if first + second in frame[:64] or second + first in frame[:64]:
             yield frame
         place += 16 + size
 

@@ -246,7 +246,7 @@ class CreateUserRequest(_message.Message):
 
     @_builtins.property
     def quota(self) -> Global___Quota:
-        """Only for operators with stacks."""
+        """Only for operators."""
 
     @_builtins.property
     def life(self) -> _duration_pb2.Duration:
@@ -476,7 +476,7 @@ class UpdateUserRequest(_message.Message):
 
     @_builtins.property
     def quota(self) -> Global___Quota:
-        """An unset amount is unchanged. The quota is cleared when the user stops being limited to stacks."""
+        """An unset amount is unchanged. The quota is cleared when the user stops being an operator."""
 
     def __init__(
         self,

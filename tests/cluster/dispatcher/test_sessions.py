@@ -34,7 +34,9 @@ class Crowd:
 
     async def start(self) -> None:
         first, second, third = self.managers
-        assert [await first.init(), await second.join(first), await third.join(first)] == ["ready"] * 3
+        # The simulated workers have no tunnels, so a default swarm would give them no tasks.
+        begun = await first.init(node_tunnels="NODE_TUNNELS_REQUIRED")
+        assert [begun, await second.join(first), await third.join(first)] == ["ready"] * 3
 
     async def worker(self, via: ManagerProcess) -> Agent:
         """Join a new node whose worker connects to the manager `via`."""

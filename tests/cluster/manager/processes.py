@@ -82,11 +82,12 @@ class ManagerProcess:
         async with asyncio.timeout(60):
             return (await self.process.stdout.readline()).decode().strip()
 
-    async def init(self) -> str:
+    async def init(self, **spec: object) -> str:
         identity, root_key = first_identity()
         self.take(identity)
         config = self.config()
         config.init.SetInParent()
+        json_format.ParseDict(spec, config.init.spec)
         config.root_key = root_key
         return await self.start(config)
 
