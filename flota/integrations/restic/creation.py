@@ -18,11 +18,11 @@ _POLL_INTERVAL = 1.0
 
 @asynccontextmanager
 async def turn_to_create(
-    files: TargetFiles, path: str, exists: Callable[[], Awaitable[object]], patience: float
+    files: TargetFiles, path: str, exists: Callable[[], Awaitable[object]], lost_after: float
 ) -> AsyncIterator[None]:
     """Wait until no other swarm is creating the repository at `path`, or until it `exists`. Raises ResticError.
 
-    A swarm that takes more than `patience` seconds counts as lost.
+    A swarm that takes more than `lost_after` seconds counts as lost.
     """
     prefix, own = f".flota-init-{hashlib.sha256(path.encode()).hexdigest()[:16]}-", secrets.token_hex(8)
 
@@ -32,7 +32,7 @@ async def turn_to_create(
         return {id: int(ticket) if ticket.isdecimal() else 0 for id, _, ticket in markers if id != own}
 
     async def wait_for(other: str, ticket: int) -> None:
-        deadline = asyncio.get_running_loop().time() + patience
+        deadline = asyncio.get_running_loop().time() + lost_after
         while ((await tickets()).get(other, ticket + 1), other) < (ticket, own) and not await exists():
             if asyncio.get_running_loop().time() >= deadline:
                 for name in await files.names(prefix + other):
