@@ -5,12 +5,11 @@ existed before the first deploy lacks it. The record outlives the stack's histor
 """
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from flota.manager.store import ReadTables
 from flota.model.ids import ID_LENGTH
 from flota.specs.ownership import GENERATED, STACK
-from flota.specs.rules.mounts import TEMPLATE
 from flota.specs.versions import name_of
 from flota.specs.volumes.kept_names import original_of
 from flota.stacks.records import unpack
@@ -21,8 +20,10 @@ from flota.v1.types_pb2 import Mount
 # By volume name, which may have templates: whether the volume is the stack's own, and not external.
 Mounts = dict[str, bool]
 _ANY_TEMPLATE = re.compile(r"({{[^{}]*}})")
+_FIELD = re.compile(r"{{\s*\.([\w.]+)\s*}}")
+_ID = re.compile(f"[a-z0-9]{{{ID_LENGTH}}}")
 # The slot of a global service's task is its node's id.
-_SLOT = rf"(\d+|[a-z0-9]{{{ID_LENGTH}}})"
+_FORMS = {"Task.Slot": re.compile(rf"\d+|{_ID.pattern}"), "Task.ID": _ID, "Service.ID": _ID, "Node.ID": _ID}
 
 
 def mounted_by(stack: str, specs: Iterable[ServiceSpec]) -> Mounts:
@@ -37,7 +38,8 @@ def mounted_by(stack: str, specs: Iterable[ServiceSpec]) -> Mounts:
 
 
 def _with_service_name(source: str, name: str) -> str:
-    return TEMPLATE.sub(lambda found: name if found[1] == "Service.Name" else found[0], source)
+    values = {"Service.Name": name, "Task.Name": name + ".{{.Task.Slot}}.{{.Task.ID}}"}
+    return _FIELD.sub(lambda found: values.get(found[1], found[0]), source)
 
 
 def of_revisions(stack: str, revisions: Sequence[StoredRevision]) -> Mounts:
@@ -92,18 +94,24 @@ def volume_of(name: str) -> str:
     return original_of(name) or name.removesuffix(".copy")
 
 
-def matches(source: str, name: str) -> bool:
-    """Whether a mount's source is this name, or may expand to it."""
+def matches(source: str, name: str, hostnames: Collection[str] | None = None) -> bool:
+    """Whether a mount's source is this name, or may expand to it.
+
+    With the nodes' `hostnames`, no template stands for arbitrary text, so a match is evidence enough for a removal.
+    """
     if "{{" not in source:
         return source == name
     # Not one regular expression, because a source with many templates would make it backtrack for hours.
     ends = {0}
     for index, part in enumerate(_ANY_TEMPLATE.split(source)):
+        field = found[1] if (found := _FIELD.fullmatch(part)) else ""
         if index % 2 == 0:
             ends = {at + len(part) for at in ends if name.startswith(part, at)}
-        elif (found := TEMPLATE.fullmatch(part)) and found[1] == "Task.Slot":
-            slot = re.compile(_SLOT).fullmatch
-            ends = {end for at in ends for end in range(at, at + ID_LENGTH + 1) if slot(name, at, end)}
-        else:
+        elif form := _FORMS.get(field):
+            ends = {end for at in ends for end in range(at, at + ID_LENGTH + 1) if form.fullmatch(name, at, end)}
+        elif hostnames is None:
             ends = set(range(min(ends), len(name) + 1)) if ends else set()
+        else:
+            values = hostnames if field == "Node.Hostname" else ()
+            ends = {at + len(value) for at in ends for value in values if name.startswith(value, at)}
     return len(name) in ends

@@ -120,8 +120,7 @@ class StackData:
 
     def _why_not_own(self, volume: Volume, mounts: Mounts, stacks: frozenset[str]) -> str:
         name, label = _original(volume), volume.labels.get(STACK)
-        declared = _declarations(mounts, name)
-        if not all(declared):
+        if not all(_declarations(mounts, name)):
             return "it is external"
         owner = label or stack_by_prefix(name, [self.stack]) or stack_by_prefix(name, stacks)
         if owner and owner != self.stack:
@@ -129,7 +128,8 @@ class StackData:
         if not label and SHARED in volume.labels:
             return "an admin has made it outside the stack, and shares it"
         # A template also matches names to which it has never expanded.
-        if not declared or not (label or name in mounts):
+        hostnames = {node.description.hostname for node in self.store.nodes}
+        if name not in mounts and not (label and any(matches(source, name, hostnames) for source in mounts)):
             return f"no recorded deploy has mounted it (to remove it: flota volume rm {shell_words(volume.name)})"
         if not label and not may_change(self.caller, stack_by_prefix(name, stacks)):
             return f"it was made outside the stack, and user {self.caller.user} may not remove it"

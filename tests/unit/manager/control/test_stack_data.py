@@ -203,5 +203,18 @@ async def test_the_history_stands_in_for_the_record_that_an_earlier_release_did_
 
 
 def test_a_source_with_many_templates_is_matched_without_backtracking():
-    assert matches("{{.Node.ID}}a" * 60, "a" * 200)
-    assert not matches("{{.Node.ID}}a" * 60 + "b", "a" * 200)
+    assert matches("{{.Node.Hostname}}a" * 60, "a" * 200)
+    assert not matches("{{.Node.Hostname}}a" * 60 + "b", "a" * 200)
+
+
+@pytest.mark.parametrize(
+    ("template", "mounted"),
+    [(".Node.Hostname", "w2"), (".Node.ID", "n" * 25), (".Task.Name", "shop_db.1." + "t" * 25)],
+)
+async def test_a_restore_whose_name_only_resembles_a_template_stays(world, template, mounted):
+    await world.run("shop", file("name: 'shop_data-{{" + template + "}}'"))
+    await world.put("shop_data-monday")
+    await world.put(f"shop_data-{mounted}", node="w2")
+    answer = await world.remove()
+    assert world.left() == {"shop_data-monday"}
+    assert "flota volume rm shop_data-monday" in answer.kept[0]
