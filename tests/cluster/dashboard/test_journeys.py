@@ -319,6 +319,21 @@ def test_the_managers_enforce_the_rights_of_a_session(lab: Lab, root: str) -> No
     assert "CheckChanges" not in m1.flota("audit"), "viewing a page is no attempt that was refused"
 
 
+def test_a_prefix_of_stacks_and_a_quota_hold_for_a_session(lab: Lab, root: str) -> None:
+    m1, previews = lab.nodes["m1"], Visitor(lab, root, "pia", "--role=operator", "--stack=pr-*")
+    m1.flota("user", "update", "pia", "--max-cpus", "0.02")
+    m1.flota("service", "create", "-d", "--name", "pr-1_web", "--label", "com.docker.stack.namespace=pr-1",
+             "--reserve-cpu", "0.01", "busybox:latest", "sleep", "100000")  # fmt: skip
+
+    def scale(service: str, replicas: str) -> str:
+        return previews.request(f"/services/{service}/scale", {"csrf": previews.csrf, "replicas": replicas})
+
+    assert "pr-1_web is scaled to 2" in scale("pr-1_web", "2")
+    assert "would reserve 0.03 CPUs, and the quota is 0.02" in scale("pr-1_web", "3")
+    assert "may change only the stacks pr-*" in scale("shop_web", "1")
+    m1.flota("service", "rm", "pr-1_web")
+
+
 def test_requests_are_counted_and_the_counts_survive_a_restart(lab: Lab, root: str, admin: Visitor) -> None:
     def is_counted() -> bool:
         return bool(re.search(f"{team.SITE} [1-9].* until 20", text_of(admin.request("/services/shop_site"))))

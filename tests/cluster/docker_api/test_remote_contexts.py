@@ -112,7 +112,7 @@ def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], t
     write_archive(tmp_path / "busybox.tar")
     m1.flota("image", "load", "-i", str(tmp_path / "busybox.tar"))
     machines = Machines(lab, DEBIAN, "docker.sock", tmp_path)
-    for user, role in (("val", "viewer"), ("otto", "operator"), ("ann", "admin")):
+    for user, role in (("val", "viewer"), ("otto", "operator"), ("pia", "operator"), ("ann", "admin")):
         created = m1.exec(["flota", "user", "create", user, str(tmp_path / user), "--role", role])
         assert created.stdout == f"{tmp_path / user}\n"
         assert machines.run("m1", f"env -u DOCKER_HOST {created.stderr.splitlines()[-1].strip()}")[0] == user
@@ -131,6 +131,14 @@ def test_a_users_context_enforces_the_users_role(make_lab: Callable[..., Lab], t
     m1.flota("run", "-d", "agent", "echo", "hunter2")
     assert "hunter2" in ask("otto", "container inspect agent.run-1")
     assert ask("val", "container inspect --format '{{.Path}} {{.Args}}' agent.run-1") == "<hidden> []"
+    m1.flota("user", "update", "pia", "--stack", "pr-*", "--max-cpus", "1")
+    preview = tmp_path / "preview.yml"
+    preview.write_text("version: '3'\nservices: {web: {image: busybox, deploy: {replicas: 0}}}")
+    assert "may change only the stacks pr-*" in ask("pia", f"stack deploy -c {preview} production")
+    assert "Creating service pr-1_web" in ask("pia", f"stack deploy -c {preview} pr-1")
+    assert ask("pia", "service update -d --reserve-cpu 0.5 --replicas 2 pr-1_web") == "pr-1_web"
+    assert "would reserve 1.5 CPUs, and the quota is 1" in ask("pia", "service scale -d pr-1_web=3")
+    assert ask("pia", "service rm pr-1_web") == "pr-1_web"
     assert ask("otto", "service rm agent") == "agent"
     ask("ann", "volume create -o type=cifs -o device=//127.0.0.1/a -o o=password=hunter2 share")
     share = "src=share,dst=/a,volume-opt=type=cifs,volume-opt=device=//127.0.0.1/a,volume-opt=o=password=hunter2"
