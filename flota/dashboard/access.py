@@ -9,9 +9,10 @@ import asyncio
 import hmac
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import unquote
 
 from flota.dashboard.rights import Rights
 
@@ -28,6 +29,18 @@ _MAX_PAGES = 8
 _MAX_NOTES = 100
 
 
+class RefusedForm(NamedTuple):
+    """What was typed into the form of `page` that posts to `action`. Both paths are decoded."""
+
+    page: str = ""
+    action: str = ""
+    fields: Mapping[str, str] = {}
+
+    def typed(self, action: str) -> Mapping[str, str]:
+        """Return the fields if this is the form with that URL, and otherwise none."""
+        return self.fields if unquote(action) == self.action else {}
+
+
 @dataclass
 class BrowserSession:
     """The state of one browser session."""
@@ -39,6 +52,10 @@ class BrowserSession:
     notes: list[tuple[str, str]] = field(default_factory=list)
     # Page id → digests of the page's parts, for recently rendered pages that have not yet opened their event stream.
     pages: dict[str, dict[str, int]] = field(default_factory=dict)
+    # The last refused form, until its page is shown again.
+    refused: RefusedForm = field(default_factory=RefusedForm)
+    # The template and data of each action's result that the browser has not yet fetched, by a random id.
+    results: dict[str, tuple[str, Mapping[str, Any]]] = field(default_factory=dict)
     rights: Rights = field(default_factory=Rights)
     # Set only when the dashboard runs on a manager: the user's name, and a client with the user's rights.
     name: str = ""
@@ -57,6 +74,21 @@ class BrowserSession:
         while len(self.pages) >= _MAX_PAGES:
             del self.pages[next(iter(self.pages))]
         return secrets.token_urlsafe(9)
+
+    def keep_result(self, template: str, data: Mapping[str, Any]) -> str:
+        """Keep a page for the request that follows a redirect, and return its id. Only the newest are kept."""
+        while len(self.results) >= _MAX_PAGES:
+            del self.results[next(iter(self.results))]
+        id = secrets.token_urlsafe(9)
+        self.results[id] = template, data
+        return id
+
+    def take_refused(self, page: str) -> RefusedForm:
+        """Return and forget the refused form of a page. It is empty if the page has none."""
+        if self.refused.page != page:
+            return RefusedForm()
+        refused, self.refused = self.refused, RefusedForm()
+        return refused
 
     def end_requests(self) -> None:
         """Close the session's open pages, logs and shells."""

@@ -1,11 +1,16 @@
-"""Shared by pages with actions: forms, redirects, and background jobs."""
+"""Shared by pages with actions: forms, redirects, and background jobs.
+
+A request that has changed something is answered with a redirect (`done`, `show_once`), so a reload repeats nothing.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import unquote, urlencode
 
 import grpc
 from aiohttp import web
@@ -13,10 +18,15 @@ from aiohttp import web
 from flota.client.errors import ClientError
 from flota.client.formatting import capital
 from flota.client.session import failure_of
-from flota.dashboard.pages import CLUSTER, browser_session_of
+from flota.dashboard.access import RefusedForm
+from flota.dashboard.pages import CLUSTER, browser_session_of, show
 from flota.specs.findings import Finding, Severity
 from flota.specs.wording import brief
 
+routes = web.RouteTableDef()
+
+# The refusal of a job arrives within this many seconds.
+_REFUSAL_SECONDS = 1.0
 _MAX_JOBS = 32
 _MAX_LINES = 200
 
@@ -34,16 +44,55 @@ async def field_of(request: web.Request, name: str) -> str:
 
 
 async def unsent(request: web.Request) -> dict[str, str]:
-    """For a rejected form, return the form's page and the editor's text, so that the user does not lose the text."""
+    """For a rejected form, return the form's page and its text area's text, so that the user can copy it."""
     if request.method != "POST" or request.content_type != "application/x-www-form-urlencoded":
         return {}
-    return {"next": own_path(await field_of(request, "back")), "unsent": str((await request.post()).get("text", ""))}
+    form = await request.post()
+    return {
+        "next": own_path(await field_of(request, "back")),
+        "unsent": str(form.get("text", form.get("environment", ""))),
+    }
 
 
 async def done(request: web.Request, text: str, back: str = "", *, tone: str = "good") -> web.StreamResponse:
     """Redirect to the page of the form, which shows the result."""
     browser_session_of(request).tell(text, tone)
     return web.Response(status=303, headers={"Location": own_path(back or await field_of(request, "back"))})
+
+
+async def refuse(request: web.Request, reason: str) -> web.StreamResponse:
+    """Redirect to the page of the form, which shows the reason and what was typed.
+
+    No page may receive a file or a secret's content. flota.js sends such forms itself, and gets only the reason.
+    """
+    if request.headers.get("Accept") == "text/plain":
+        return web.Response(status=422, text=reason)
+    fields = {name: value for name, value in (await request.post()).items() if isinstance(value, str)}
+    if request.match_info.get("kind") == "secrets":
+        fields.pop("content", None)
+    page = unquote(own_path(await field_of(request, "back")).partition("?")[0])
+    browser_session_of(request).refused = RefusedForm(page, request.path, fields)
+    return await done(request, reason, tone="bad")
+
+
+def show_once(request: web.Request, template: str, data: Mapping[str, Any], back: str) -> web.StreamResponse:
+    """Redirect to a page that shows a new credential. A reload of that page leads to `back`."""
+    id = browser_session_of(request).keep_result(template, {"path": back, **data})
+    return web.Response(status=303, headers={"Location": f"/results/{id}?{urlencode({'back': back})}"})
+
+
+@routes.get("/results/{id}", allow_head=False)
+async def result(request: web.Request) -> web.StreamResponse:
+    """Show the page of `show_once`, and forget it."""
+    kept = browser_session_of(request).results.pop(request.match_info["id"], None)
+    if kept is None:
+        return await done(request, "The link is shown only once. It was not replaced.", request.query.get("back", "/"))
+    template, data = kept
+
+    async def make() -> Mapping[str, Any]:
+        return data
+
+    return await show(request, template, make, live=False)
 
 
 def warner(request: web.Request) -> Callable[[str], None]:
@@ -83,6 +132,13 @@ class Job:
         self.error = capital(brief(error))
         self.say(self.error, "bad")
         self.say(details)
+
+    async def raise_refusal(self) -> None:
+        """Raise ClientError if the job fails at once, so that the form that has started it shows the reason."""
+        assert self.task is not None
+        await asyncio.wait([self.task], timeout=_REFUSAL_SECONDS)
+        if self.error:
+            raise ClientError(self.error)
 
     def warn(self, text: str) -> None:
         """Add a warning."""

@@ -10,7 +10,6 @@ import copy
 import hashlib
 import secrets
 from collections.abc import Mapping
-from typing import Any
 
 import grpc
 from aiohttp import web
@@ -22,9 +21,9 @@ from flota.client.image_pins import pin
 from flota.client.retry import retry_on_conflict
 from flota.client.session import Session
 from flota.dashboard import services
-from flota.dashboard.actions import done
+from flota.dashboard.actions import done, show_once
 from flota.dashboard.authentication import PEOPLE
-from flota.dashboard.pages import CLUSTER, session_of, show
+from flota.dashboard.pages import CLUSTER, session_of
 from flota.model.image_references import ImageReference
 from flota.model.stack_records import RECORD
 from flota.rpc.forward import WEBHOOK_KEY
@@ -95,13 +94,9 @@ async def make_hook(request: web.Request) -> web.StreamResponse:
     digest = hashlib.sha256(token.encode()).hexdigest()
     spec.annotations.labels.update({RECORD: HOOK, HOOK_SERVICE: service.id, _HOOK_DIGEST: digest})
     await session.control.CreateConfig(CreateConfigRequest(spec=spec))
-
-    async def make() -> Mapping[str, Any]:
-        route = host_of(request.app[CLUSTER].cluster)
-        origin = f"https://{route}" if route else f"{request.scheme}://{request.host}"
-        return {"service": services.find(request), "url": f"{origin}/hooks/{token}"}
-
-    return await show(request, "hook.html", make)
+    name, route = service.spec.annotations.name, host_of(request.app[CLUSTER].cluster)
+    origin = f"https://{route}" if route else f"{request.scheme}://{request.host}"
+    return show_once(request, "hook.html", {"name": name, "url": f"{origin}/hooks/{token}"}, f"/services/{name}")
 
 
 @routes.post("/services/{name}/hook/remove")

@@ -30,7 +30,7 @@ import jinja2
 from aiohttp import web
 
 from flota.client.formatting import capital, short_id
-from flota.dashboard.access import BrowserSession
+from flota.dashboard.access import BrowserSession, RefusedForm
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
 from flota.dashboard.polled_state import web_page_of
@@ -184,6 +184,7 @@ def _frame(request: web.Request) -> dict[str, Any]:
     return {
         "path": request.rel_url.raw_path,
         "is_post": request.method == "POST",
+        "typed": RefusedForm().typed,
         "csrf": browser_session_of(request).csrf,
         "person": browser_session_of(request).name,
         "may": browser_session_of(request).rights,
@@ -205,6 +206,7 @@ async def show(request: web.Request, template: str, make: Make, *, live: bool = 
     visitor = browser_session_of(request)
     page = visitor.new_page() if live and request.method == "GET" else ""
     shown = {**_frame(request), **await make(), "whole": True, "live": page, "notes": visitor.take_notes()}
+    shown["typed"] = visitor.take_refused(request.path).typed
     text = request.app[TEMPLATES].get_template(template).render(shown)
     if page:
         visitor.pages[page] = _digests(parts_of(text.split(_LIVE)[1]))

@@ -17,8 +17,10 @@ from flota.dashboard.pages import CLUSTER, session_of
 from flota.dashboard.resources import resource_rows
 from flota.dashboard.uses import Uses, UsesById
 from flota.specs import versions
+from flota.specs.errors import BadValue
 from flota.specs.ownership import FINGERPRINT, STACK
 from flota.stacks.pruning import entry
+from flota.stacks.translation.names import check_stack_name
 from flota.stacks.versions import choose
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
@@ -72,7 +74,10 @@ async def create(request: web.Request) -> web.StreamResponse:
     spec = SecretSpec() if kind == "secrets" else ConfigSpec()
     spec.annotations.name, spec.data = await field_of(request, "name"), await _content(request)
     if stack := await field_of(request, "stack"):
-        spec.annotations.labels[STACK] = stack
+        try:
+            spec.annotations.labels[STACK] = check_stack_name(stack)
+        except BadValue as error:
+            raise ClientError(error.of("stack")) from None
     await _create(request, spec)
     return await done(request, f"{spec.annotations.name} is created", f"/resources/{kind}")
 

@@ -23,6 +23,7 @@ from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
 from flota.client.formatting import capital
 from flota.dashboard import (
+    actions,
     cli_login,
     editor,
     git_hooks,
@@ -46,7 +47,7 @@ from flota.dashboard import (
     volumes,
 )
 from flota.dashboard.access import Visitors, is_right
-from flota.dashboard.actions import JOBS, Jobs, done, own_path, reason_of, unsent
+from flota.dashboard.actions import JOBS, Jobs, own_path, reason_of, refuse, unsent
 from flota.dashboard.addresses import ADDRESSES, Addresses
 from flota.dashboard.authentication import PEOPLE, SESSION_COOKIE, UserSessions
 from flota.dashboard.cluster import Watched
@@ -143,6 +144,7 @@ def make_app(
     app.router.add_post("/leave", _leave, name="leave")
     login.add_to(app)
     for part in (
+        actions,
         overview,
         history,
         services,
@@ -263,7 +265,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         why = "Nothing was changed. The page was too old, or not this server's: load it again."
         return _failed(request, 403, "Request refused", why, await unsent(request))
     if kind != "leave" and not await request.app[CLUSTER].until_known(_FIRST_STATE_SECONDS):
-        return _nothing_known(request)
+        return await _nothing_known(request)
     task = asyncio.current_task()
     if request.method != "GET" or task is None:
         return await handler(request)
@@ -282,7 +284,7 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
     except (ClientError, grpc.aio.AioRpcError) as error:
         text = reason_of(request, error)
         if request.method == "POST" and VISITOR in request:
-            return await done(request, capital(text), tone="bad")
+            return await refuse(request, capital(text))
         if isinstance(error, grpc.aio.AioRpcError) and error.code() in _NOT_ALLOWED:
             return _failed(request, 403, "Access denied", text, await unsent(request))
         return _failed(request, 502, "The cluster did not answer", text, await unsent(request))
@@ -291,7 +293,7 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
         return _failed(request, 413, "Request too large", why)
     except web.HTTPClientError as error:
         title = "Not found" if error.status == 404 else "Request refused"
-        return _failed(request, error.status, title, error.text or "")
+        return _failed(request, error.status, title, error.text or "", await unsent(request))
 
 
 def _failed(request: web.Request, status: int, title: str, text: str, form: Mapping[str, str] = {}) -> web.Response:
@@ -299,9 +301,10 @@ def _failed(request: web.Request, status: int, title: str, text: str, form: Mapp
     return web.Response(text=page, content_type="text/html", status=status)
 
 
-def _nothing_known(request: web.Request) -> web.Response:
+async def _nothing_known(request: web.Request) -> web.Response:
     """Return an error page. Without the cluster's state, other pages would show a healthy cluster with no services."""
-    response = _failed(request, 503, "The cluster does not answer", capital(request.app[CLUSTER].stale_reason))
+    why = capital(request.app[CLUSTER].stale_reason)
+    response = _failed(request, 503, "The cluster does not answer", why, await unsent(request))
     if request.method == "GET":
         response.headers["Refresh"] = f"2; url={own_path(request.rel_url.raw_path_qs)}"
     return response
@@ -333,7 +336,7 @@ async def _enter(request: web.Request) -> web.StreamResponse:
     first = request.clone(rel_url="/")
     first[VISITOR] = visitor
     is_known = await request.app[CLUSTER].until_known(_FIRST_STATE_SECONDS)
-    response = await overview.overview(first) if is_known else _nothing_known(first)
+    response = await overview.overview(first) if is_known else await _nothing_known(first)
     response.set_cookie(name, cookie, httponly=True, samesite="Strict", path="/")
     return response
 

@@ -12,7 +12,7 @@ from flota.client.audit_sentences import change_sentence, sentence
 from flota.client.errors import ClientError
 from flota.client.formatting import seconds_of
 from flota.client.invitations import Invitation
-from flota.dashboard.actions import done, field_of
+from flota.dashboard.actions import done, field_of, show_once
 from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, session_of, show
 from flota.dashboard.problems import problems_of
@@ -94,15 +94,12 @@ async def invite(request: web.Request) -> web.StreamResponse:
         call.stacks.extend(sorted(stacks))
     answer = await session_of(request).users.InviteUser(call)
     line = Invitation(answer.root_digest, answer.secret, tuple(answer.managers))
-
-    async def make() -> Mapping[str, Any]:
-        return {
-            "user": _row(answer.user),
-            "url": invitation_url(request.app[CLUSTER].cluster, answer.secret),
-            "command": f"flota context add swarm {shell_words(line)}",
-        }
-
-    return await show(request, "invited.html", make, live=False)
+    invitation = {
+        "user": _row(answer.user),
+        "url": invitation_url(request.app[CLUSTER].cluster, answer.secret),
+        "command": f"flota context add swarm {shell_words(line)}",
+    }
+    return show_once(request, "invited.html", invitation, "/users")
 
 
 @routes.post("/users/{name}/role")

@@ -31,12 +31,14 @@ async def _start(
 ) -> web.StreamResponse:
     """Start a recovery job and redirect to the volumes page, which shows the outcome.
 
-    Raises ClientError if the volume already has a running job, which a new job would cancel.
+    Raises ClientError if the volume already has a running job, which a new job would cancel, or if it is refused.
     """
     jobs, key = request.app[JOBS], f"{RECOVERY_JOB}{name}"
     if (job := jobs.of(key)) is not None and job.running:
         raise ClientError(f"nothing was changed: volume {name} is being restored or promoted already")
-    jobs.start(key, work, request.app[CLUSTER].touch).say(text)
+    job = jobs.start(key, work, request.app[CLUSTER].touch)
+    job.say(text)
+    await job.raise_refusal()
     return await done(request, text, "/resources/volumes")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -32,7 +31,6 @@ routes = web.RouteTableDef()
 _BACKUP_TONES = {"ok": "ok", "planned": "off"}
 _MOVING = (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING)
 _SHOWN_SNAPSHOTS = 200
-_REFUSAL_SECONDS = 1.0
 # The job key of a restore or promotion is this prefix followed by the volume's name.
 RECOVERY_JOB = "volume recovery "
 _SHOWN_JOBS = 3
@@ -158,12 +156,8 @@ async def back_up(request: web.Request) -> web.StreamResponse:
     async def work(job: Job) -> None:
         await session.backups.BackUp(BackUpRequest(location=location_of(status)))
 
-    jobs.start(key, work, request.app[CLUSTER].touch)
     # A refusal (of a viewer, for example) arrives at once and is not recorded in the backup status.
-    if (job := jobs.of(key)) is not None and job.task is not None:
-        await asyncio.wait([job.task], timeout=_REFUSAL_SECONDS)
-        if job.error:
-            return await done(request, job.error, tone="bad")
+    await jobs.start(key, work, request.app[CLUSTER].touch).raise_refusal()
     return await done(request, f"The backup of {subject(status)} has begun")
 
 

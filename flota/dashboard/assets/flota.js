@@ -210,6 +210,28 @@ document.addEventListener("submit", (event) => {
   delete asked.dataset.ask;
   ask.onclose = () => { if (ask.returnValue === "yes") document.body.appendChild(asked).requestSubmit(); };
 });
+// No page may receive a file or a secret's content. To keep them after a refusal, stay on the page while they are sent.
+addEventListener("submit", async (event) => {
+  const form = event.target;
+  if (event.defaultPrevented || form.enctype !== "multipart/form-data") return;
+  event.preventDefault();
+  const request = { method: "POST", body: new FormData(form), headers: { Accept: "text/plain" }, redirect: "manual" };
+  const answer = await fetch(form.action, request).catch(() => null);
+  if (answer?.type === "opaqueredirect") {
+    form.reset();
+    location.href = form.elements.back.value;
+    return;
+  }
+  const refusal = form.querySelector("[role=alert]");
+  refusal.textContent = answer ? await reasonOf(answer) : "The dashboard does not answer.";
+  refusal.hidden = false;
+  allowSending();
+});
+async function reasonOf(answer) {
+  const text = await answer.text();
+  if (!answer.headers.get("Content-Type")?.startsWith("text/html")) return text;
+  return new DOMParser().parseFromString(text, "text/html").querySelector("p")?.textContent ?? answer.statusText;
+}
 document.addEventListener("click", async (event) => {
   const step = event.target.closest("[data-step]");
   if (step) {

@@ -5,6 +5,7 @@ const SENDING_MILLISECONDS = 30_000;
 const sent = new Map();
 const isRecent = (at) => performance.now() - at < SENDING_MILLISECONDS;
 function isSending() { return [...sent.values()].some(isRecent); }
+function allowSending() { sent.clear(); }
 // Listen on the window, so that this runs after any listener that may cancel the submit.
 addEventListener("submit", (event) => {
   if (event.defaultPrevented || event.target.method !== "post") return;
@@ -12,4 +13,4 @@ addEventListener("submit", (event) => {
   if (isRecent(sent.get(request))) event.preventDefault();
   else sent.set(request, performance.now());
 });
-addEventListener("pageshow", () => sent.clear());
+addEventListener("pageshow", allowSending);

@@ -12,6 +12,8 @@
   terminal.loadAddon(fit);
   terminal.open(box);
   fit.fit();
+  // The shell needs Tab and Escape, so Shift-Tab is left to the browser, which moves the focus.
+  terminal.attachCustomKeyEventHandler((event) => !(event.key === "Tab" && event.shiftKey));
   const socket = new WebSocket(`${location.origin.replace(/^http/, "ws")}/tasks/${box.dataset.task}/terminal`);
   socket.binaryType = "arraybuffer";
   const tellSize = () => { if (socket.readyState === WebSocket.OPEN) socket.send(JSON.stringify([terminal.rows, terminal.cols])); };
