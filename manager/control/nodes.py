@@ -28,6 +28,8 @@ from flota.specs.findings import to_message
 from flota.specs.volumes.copies import lease_of
 from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes
 from flota.v1.control_pb2 import (
+    CheckNodeChangeRequest,
+    CheckNodeChangeResponse,
     GetNodeRequest,
     GetNodeResponse,
     ListNodesRequest,
@@ -97,8 +99,7 @@ class Nodes(ControlBase):
             # The node's own reports during the check must not make the request outdated.
             if not is_current or stored.spec != checked.spec:
                 check_version(f"node {name_of(stored) or stored.id}", request.version, stored.meta.version)
-            if stored.spec.desired_role != request.spec.desired_role == NodeRole.NODE_ROLE_WORKER:
-                check_demotion(stored, tx.nodes, self._members())
+            self._check_role(tx, stored, request.spec)
             for feature in features.used_by(request.spec, stored.spec):
                 tx.check_feature(feature)
             if stored.spec != request.spec:
@@ -123,11 +124,8 @@ class Nodes(ControlBase):
                 # old node after a rejoin.
                 return None
             node = find(tx.nodes, "node", request.node_id)
-            check_removal(node, self._members(), request.force)
-            cluster = next(iter(tx.clusters), None)
-            if not request.force:
-                _check_no_second_writer(node, tasks_on(node, tx), cluster)
-            if cluster is not None:
+            self._check_removal(tx, node, request.force)
+            if (cluster := next(iter(tx.clusters), None)) is not None:
                 tx.update(refusing(cluster, node, self._clock.now()))
             tx.remove(node)
             return node, list(tasks_on(node, tx))
@@ -135,6 +133,29 @@ class Nodes(ControlBase):
         removed = await self._commit(change)
         findings = [] if removed is None else await node_findings.of_removal(self._store, *removed)
         return RemoveNodeResponse(findings=to_message(findings))
+
+    async def CheckNodeChange(self, request: CheckNodeChangeRequest, context: Any) -> CheckNodeChangeResponse:
+        """Return the findings of a node's update or removal. Raises like UpdateNode and RemoveNode."""
+        store = await self._fresh()
+        node = find(store.nodes, "node", request.node_id)
+        if request.HasField("spec"):
+            check_node_spec(request.spec)
+            self._check_role(store.trial(), node, request.spec)
+            facts, check = Facts(self._members(), self._open_calls), self._operations.check_task
+            findings = await node_findings.of_update(store, self._clock, node, request.spec, facts, check)
+        else:
+            self._check_removal(store.trial(), node, force=False)
+            findings = await node_findings.of_removal(store, node, list(tasks_on(node, store)))
+        return CheckNodeChangeResponse(findings=to_message(findings))
+
+    def _check_role(self, tx: Transaction, node: Node, spec: NodeSpec) -> None:
+        if node.spec.desired_role != spec.desired_role == NodeRole.NODE_ROLE_WORKER:
+            check_demotion(node, tx.nodes, self._members())
+
+    def _check_removal(self, tx: Transaction, node: Node, force: bool) -> None:
+        check_removal(node, self._members(), force)
+        if not force:
+            _check_no_second_writer(node, tasks_on(node, tx), next(iter(tx.clusters), None))
 
     def _completed(self, node: Node) -> Node:
         return self._with_clones(with_member(node, self._members()))

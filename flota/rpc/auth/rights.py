@@ -48,7 +48,7 @@ _ADMIN = """
 Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/TestNotifier
 VolumeCopies/PromoteVolume NodeVolumes/GetImportState
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
-Control/RebootNodes Control/CancelReboots
+Control/CheckNodeChange Control/RebootNodes Control/CancelReboots
 NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/BuildImage
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume Backups/UndoRestore
 Backups/CheckBackupTarget Backups/ListBackupFiles Backups/RestoreFiles

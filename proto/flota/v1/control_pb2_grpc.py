@@ -61,6 +61,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.RemoveNodeRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.RemoveNodeResponse.FromString,
                 _registered_method=True)
+        self.CheckNodeChange = channel.unary_unary(
+                '/flota.v1.Control/CheckNodeChange',
+                request_serializer=flota_dot_v1_dot_control__pb2.CheckNodeChangeRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.CheckNodeChangeResponse.FromString,
+                _registered_method=True)
         self.RebootNodes = channel.unary_unary(
                 '/flota.v1.Control/RebootNodes',
                 request_serializer=flota_dot_v1_dot_reboots__pb2.RebootNodesRequest.SerializeToString,
@@ -431,6 +436,13 @@ class ControlServicer:
 
     def RemoveNode(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckNodeChange(self, request, context):
+        """Returns the findings of UpdateNode or RemoveNode, or fails as they would. Changes nothing.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -888,6 +900,11 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=flota_dot_v1_dot_control__pb2.RemoveNodeRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.RemoveNodeResponse.SerializeToString,
             ),
+            'CheckNodeChange': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckNodeChange,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.CheckNodeChangeRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.CheckNodeChangeResponse.SerializeToString,
+            ),
             'RebootNodes': grpc.unary_unary_rpc_method_handler(
                     servicer.RebootNodes,
                     request_deserializer=flota_dot_v1_dot_reboots__pb2.RebootNodesRequest.FromString,
@@ -1342,6 +1359,33 @@ class Control:
             '/flota.v1.Control/RemoveNode',
             flota_dot_v1_dot_control__pb2.RemoveNodeRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.RemoveNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckNodeChange(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/CheckNodeChange',
+            flota_dot_v1_dot_control__pb2.CheckNodeChangeRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.CheckNodeChangeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,6 +42,8 @@ class ControlStub:
     ListNodes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListNodesRequest, _control_pb2.ListNodesResponse]
     UpdateNode: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateNodeRequest, _control_pb2.UpdateNodeResponse]
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNodeRequest, _control_pb2.RemoveNodeResponse]
+    CheckNodeChange: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckNodeChangeRequest, _control_pb2.CheckNodeChangeResponse]
+    """Returns the findings of UpdateNode or RemoveNode, or fails as they would. Changes nothing."""
     RebootNodes: _grpc.UnaryUnaryMultiCallable[_reboots_pb2.RebootNodesRequest, _reboots_pb2.RebootNodesResponse]
     """Returns when the nodes are queued. Node.reboot shows the progress."""
     CancelReboots: _grpc.UnaryUnaryMultiCallable[_reboots_pb2.CancelRebootsRequest, _reboots_pb2.CancelRebootsResponse]
@@ -136,6 +138,8 @@ class ControlAsyncStub(ControlStub):
     ListNodes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListNodesRequest, _control_pb2.ListNodesResponse]  # type: ignore[assignment]
     UpdateNode: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateNodeRequest, _control_pb2.UpdateNodeResponse]  # type: ignore[assignment]
     RemoveNode: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNodeRequest, _control_pb2.RemoveNodeResponse]  # type: ignore[assignment]
+    CheckNodeChange: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckNodeChangeRequest, _control_pb2.CheckNodeChangeResponse]  # type: ignore[assignment]
+    """Returns the findings of UpdateNode or RemoveNode, or fails as they would. Changes nothing."""
     RebootNodes: _aio.UnaryUnaryMultiCallable[_reboots_pb2.RebootNodesRequest, _reboots_pb2.RebootNodesResponse]  # type: ignore[assignment]
     """Returns when the nodes are queued. Node.reboot shows the progress."""
     CancelReboots: _aio.UnaryUnaryMultiCallable[_reboots_pb2.CancelRebootsRequest, _reboots_pb2.CancelRebootsResponse]  # type: ignore[assignment]
@@ -251,6 +255,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveNodeResponse, _abc.Awaitable[_control_pb2.RemoveNodeResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def CheckNodeChange(
+        self,
+        request: _control_pb2.CheckNodeChangeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CheckNodeChangeResponse, _abc.Awaitable[_control_pb2.CheckNodeChangeResponse]]:
+        """Returns the findings of UpdateNode or RemoveNode, or fails as they would. Changes nothing."""
 
     @_abc_1.abstractmethod
     def RebootNodes(
