@@ -891,6 +891,7 @@ class BuildImageRequest(_message.Message):
         CONTEXT_KEY_FIELD_NUMBER: _builtins.int
         SERIES_FIELD_NUMBER: _builtins.int
         GROUP_FIELD_NUMBER: _builtins.int
+        LAYER_KEY_FIELD_NUMBER: _builtins.int
         BASE_IMAGES_FIELD_NUMBER: _builtins.int
         dockerfile: _builtins.str
         """Path within the context; empty = Dockerfile."""
@@ -931,6 +932,10 @@ class BuildImageRequest(_message.Message):
         """
         group: _builtins.str
         """Builds that run at the same time with the same group execute a step that they have in common only once."""
+        layer_key: _builtins.str
+        """Set if the Dockerfile only ADDs a plain tar to `scratch`, and that tar is valid as a layer. The node then stores
+        the tar as it is. The value identifies the tar's files apart from their times, for the cache.
+        """
         @_builtins.property
         def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """The name[:tag] references of the resulting image; empty = an unnamed image."""
@@ -1022,11 +1027,12 @@ class BuildImageRequest(_message.Message):
             context_key: _builtins.str = ...,
             series: _builtins.str = ...,
             group: _builtins.str = ...,
+            layer_key: _builtins.str = ...,
             base_images: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "dockerfile_text", b"dockerfile_text", "resources", b"resources"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "base_images", b"base_images", "confined_to", b"confined_to", "context_key", b"context_key", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "files_on_request", b"files_on_request", "group", b"group", "hosts", b"hosts", "image_ids", b"image_ids", "image_stacks", b"image_stacks", "labels", b"labels", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "resources", b"resources", "secrets", b"secrets", "series", b"series", "shared_images", b"shared_images", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "base_images", b"base_images", "confined_to", b"confined_to", "context_key", b"context_key", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "files_on_request", b"files_on_request", "group", b"group", "hosts", b"hosts", "image_ids", b"image_ids", "image_stacks", b"image_stacks", "labels", b"labels", "layer_key", b"layer_key", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "resources", b"resources", "secrets", b"secrets", "series", b"series", "shared_images", b"shared_images", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__dockerfile_text: _TypeAlias = _typing.Literal["dockerfile_text"]  # noqa: Y015
         _WhichOneofArgType__dockerfile_text: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text"]  # noqa: Y015

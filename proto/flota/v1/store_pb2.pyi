@@ -312,6 +312,7 @@ class SwarmEvent(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """service, task, node, network, secret, config, cluster"""
     action: _builtins.str
@@ -327,6 +328,10 @@ class SwarmEvent(_message.Message):
     def version(self) -> _types_pb2.Version:
         """The version of the cluster's state; the same on every manager."""
 
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___SwarmEvent]:
+        """With in_batches: the events, oldest first. No other field is set."""
+
     def __init__(
         self,
         *,
@@ -336,10 +341,11 @@ class SwarmEvent(_message.Message):
         id: _builtins.str = ...,
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         version: _types_pb2.Version | None = ...,
+        batch: _abc.Iterable[Global___SwarmEvent] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "at", b"at", "attributes", b"attributes", "id", b"id", "kind", b"kind", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "at", b"at", "attributes", b"attributes", "batch", b"batch", "id", b"id", "kind", b"kind", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
