@@ -1,0 +1,1 @@
+"""The processor time of everyday operations, through each interface and at two sizes."""
