@@ -47,9 +47,9 @@ async def inspect_each(
     fail_with(failures)
 
 
-async def uses_of(session: Session, kind: str, *references: str) -> list[str]:
-    """Return what uses an object, such as "service web"."""
+async def uses_of(session: Session, kind: str, *references: str, limit: float | None = None) -> list[str]:
+    """Return what uses an object, such as "service web". `limit` is the call's timeout in seconds."""
     from flota.v1.control_pb2 import ListUsesRequest
 
-    answer = await session.control.ListUses(ListUsesRequest(kind=kind, references=references))
+    answer = await session.control.ListUses(ListUsesRequest(kind=kind, references=references), timeout=limit)
     return [f"{use.kind} {use.name}".strip() for use in answer.uses]

@@ -15,7 +15,7 @@ from flota.client.names import explained
 from flota.client.session import Session, connect
 from flota.client.targets import target_of
 
-__all__ = ["Session", "reads", "warn", "with_session"]
+__all__ = ["Session", "reads", "reads_unless", "warn", "with_session"]
 
 P = ParamSpec("P")
 # With at least this many arguments, `reads` uses gRPC: concurrent calls save more time than importing gRPC costs.
@@ -79,3 +79,18 @@ def reads(function: Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]
         session.run(function(session, *args, **kwargs))
 
     return callback
+
+
+def reads_unless(
+    *parameters: str,
+) -> Callable[[Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]], Callable[P, None]]:
+    """Like `reads`, unless one of these parameters is set. They may lead to a call to each node, all at once."""
+
+    def decorate(function: Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]) -> Callable[P, None]:
+        @functools.wraps(function)
+        def callback(*args: P.args, **kwargs: P.kwargs) -> None:
+            (with_session if any(map(kwargs.get, parameters)) else reads)(function)(*args, **kwargs)
+
+        return callback
+
+    return decorate

@@ -7,6 +7,7 @@ calls, so errors and warnings are the same as in other commands.
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Awaitable, Callable, Coroutine
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
@@ -21,10 +22,12 @@ if TYPE_CHECKING:
 
     import grpc.aio
 
+    from flota.v1.containers_pb2_grpc import ContainersAsyncStub
     from flota.v1.control_pb2_grpc import ControlAsyncStub
-    from flota.v1.local_pb2_grpc import LocalAsyncStub
+    from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
+    from flota.v1.volume_copies_pb2_grpc import VolumeCopiesAsyncStub
 
-_READS = ("Get", "List", "Info")
+_READS = ("Get", "List", "Info", "Inspect")
 
 
 class DirectSession(Session):
@@ -63,6 +66,18 @@ class DirectSession(Session):
     def local(self) -> LocalAsyncStub:
         return cast("LocalAsyncStub", _Stub(self, "local", "Local"))
 
+    @functools.cached_property
+    def agent(self) -> AgentAsyncStub:
+        return cast("AgentAsyncStub", _Stub(self, "local", "Agent"))
+
+    @functools.cached_property
+    def containers(self) -> ContainersAsyncStub:
+        return cast("ContainersAsyncStub", _Stub(self, "containers", "Containers"))
+
+    @functools.cached_property
+    def volume_copies(self) -> VolumeCopiesAsyncStub:
+        return cast("VolumeCopiesAsyncStub", _Stub(self, "volume_copies", "VolumeCopies"))
+
     async def gather(self, *calls: Awaitable[Any]) -> list[Any]:
         """Run the calls sequentially and return their results."""
         try:
@@ -77,12 +92,12 @@ class DirectSession(Session):
         data = request.SerializeToString()
         if self._runner is None:
             only_reads = path.rpartition("/")[2].startswith(_READS)
-            if (
-                only_reads
-                and (answer := blocking_read.read(socket_path(self.host), path, data, options.get("timeout")))
-                is not None
-            ):
+            timeout, began = options.get("timeout"), time.monotonic()
+            if only_reads and (answer := blocking_read.read(socket_path(self.host), path, data, timeout)) is not None:
                 return parse(answer)
+            if timeout is not None:
+                # The timeout is for both attempts together.
+                options["timeout"] = max(0, timeout - (time.monotonic() - began))
             import asyncio
 
             self._runner = asyncio.Runner()

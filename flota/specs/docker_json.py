@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -151,10 +151,7 @@ def to_json(message: Message) -> Json:
     if isinstance(message, GenericResource):
         return _amount(message)
     shape: Json = {}
-    set_fields = {field.name for field, _ in message.ListFields()}
-    for field in _fields(message.DESCRIPTOR):
-        if (field.name not in set_fields and not field.always) or field.is_write_only:
-            continue
+    for field in _shown_fields(message.DESCRIPTOR, tuple([field.name for field, _ in message.ListFields()])):
         value = field.show(getattr(message, field.name))
         if value == {} and not field.always and _name(field.descriptor) not in KEPT_EMPTY:
             continue
@@ -171,6 +168,12 @@ def to_json(message: Message) -> Json:
     if isinstance(message, ResourceRequirements) and message.memory_swap_bytes:
         shape["SwapBytes"] = _shown_swap(message)
     return shape
+
+
+@lru_cache(maxsize=1024)
+def _shown_fields(descriptor: Descriptor, set_fields: tuple[str, ...]) -> tuple[_Field, ...]:
+    """The fields to show. A spec sets few of its many fields, and most specs of a listing set the same ones."""
+    return tuple(one for one in _fields(descriptor) if (one.always or one.name in set_fields) and not one.is_write_only)
 
 
 def _shown_swap(resources: ResourceRequirements) -> int:

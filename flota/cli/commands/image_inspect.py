@@ -11,8 +11,8 @@ from flota.cli import completion
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each, uses_of
-from flota.cli.session import Session, with_session
-from flota.client.errors import ClientError, Missing
+from flota.cli.session import Session, reads, with_session
+from flota.client.errors import ClientError, Missing, status_of
 from flota.client.lines import not_found
 from flota.client.names import suggestion_from
 
@@ -29,7 +29,7 @@ _USES_TIMEOUT = 2.0
 )
 @inspect_format_option
 @click.argument("images", nargs=-1, required=True, metavar="IMAGE...", shell_complete=completion.images)
-@with_session
+@reads
 async def inspect(session: Session, images: tuple[str, ...], form: str | None) -> None:
     """Show images as JSON in the format of Docker's API."""
     await inspect_each(session, "image", images, _find, _shape, form, uses=partial(_uses, session))
@@ -37,27 +37,21 @@ async def inspect(session: Session, images: tuple[str, ...], form: str | None) -
 
 async def _uses(session: Session, found: InspectImageResponse) -> list[str]:
     """Return what uses the image, or [] if the managers are unreachable: inspecting a local image must still work."""
-    import asyncio
-
-    import grpc
-
     image = found.image
     try:
-        async with asyncio.timeout(_USES_TIMEOUT):
-            return await uses_of(session, "image", image.id, *image.references, *image.digests)
-    except (grpc.aio.AioRpcError, ClientError, TimeoutError):
+        with session.typed_errors():
+            return await uses_of(session, "image", image.id, *image.references, *image.digests, limit=_USES_TIMEOUT)
+    except ClientError:
         return []
 
 
 async def _find(session: Session, reference: str) -> InspectImageResponse:
-    import grpc
-
     from flota.v1.local_pb2 import InspectImageRequest
 
     try:
         return await session.agent.InspectImage(InspectImageRequest(reference=reference))
-    except grpc.aio.AioRpcError as error:
-        if error.code() == grpc.StatusCode.NOT_FOUND:
+    except Exception as error:
+        if status_of(error) == "NOT_FOUND":
             near = await suggestion_from(session, reference, "image")
             raise Missing(not_found("image", reference, near)) from None
         raise

@@ -16,7 +16,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
+from flota.cli.session import Session, reads_unless, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.lines import multiline, not_found
@@ -57,7 +57,7 @@ _NONE = "<none>"
 @no_trunc_option
 @quiet_option()
 @click.argument("reference", required=False, metavar="[NAME[:TAG]]", shell_complete=completion.images)
-@with_session
+@reads_unless("all_nodes")
 async def ls(
     session: Session,
     reference: str | None,

@@ -25,7 +25,7 @@ from flota.cli.inspection import inspect_each, uses_of
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, reads, with_session
 from flota.client import lookup
-from flota.client.errors import Missing
+from flota.client.errors import ClientError, Missing
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Network, Service, Task
@@ -127,7 +127,7 @@ def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
 @inspect_format_option
 @click.option("-v", "--verbose", is_flag=True, help="Add its services, with the addresses of their tasks.")
 @click.argument("networks", nargs=-1, required=True, metavar="NETWORK...", shell_complete=completion.networks)
-@with_session
+@reads
 async def inspect(session: Session, networks: tuple[str, ...], form: str | None, verbose: bool) -> None:
     """Show networks as JSON in the format of Docker's API."""
     from flota.model.task_states import is_wanted
@@ -153,8 +153,6 @@ async def inspect(session: Session, networks: tuple[str, ...], form: str | None,
 
 async def _containers(session: Session) -> list[Task]:
     """Return this node's tasks and standalone containers. Through a context, return the tasks of all nodes."""
-    import grpc
-
     from flota.v1.containers_pb2 import ListContainersRequest
     from flota.v1.control_pb2 import ListFilters, ListTasksRequest
     from flota.v1.types_pb2 import TaskState
@@ -164,7 +162,7 @@ async def _containers(session: Session) -> list[Task]:
     if session.one_node:
         filters.node_ids.append((await session.info()).node_id)
         # The worker may be restarting, and the network is the managers' object.
-        with suppress(grpc.aio.AioRpcError):
+        with suppress(ClientError), session.typed_errors():
             listed = await session.containers.ListContainers(ListContainersRequest(), timeout=_WORKER_TIMEOUT)
             standalone = [container.task for container in listed.containers]
     return [*standalone, *(await session.control.ListTasks(ListTasksRequest(filters=filters))).tasks]

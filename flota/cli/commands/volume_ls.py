@@ -16,7 +16,7 @@ from flota.cli.inspection import inspect_each
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
+from flota.cli.session import Session, reads, reads_unless
 from flota.cli.volumes import actions as volumes
 from flota.cli.volumes import homes as volume_homes
 from flota.cli.volumes.actions import Placed
@@ -54,7 +54,7 @@ _LOCAL_TIMEOUT, _INSPECT_TIMEOUT = 2.0, 10.0
 @filter_option(*_FILTERS)
 @format_option
 @quiet_option("Print only names.")
-@with_session
+@reads_unless("filters", "form")
 async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
     """List the named volumes of all nodes; on a worker, only its own.
 
@@ -143,7 +143,7 @@ def _row(one: Placed) -> Mapping[str, str]:
 @node_option
 @inspect_format_option
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...", shell_complete=completion.volumes)
-@with_session
+@reads
 async def inspect(session: Session, names: tuple[str, ...], form: str | None, node: str) -> None:
     """Show volumes as JSON in the format of Docker's API. This node's volume is preferred to another node's."""
     node_id = (await lookup.node(session, node)).id if node else ""

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Generic, TypeVar
-
-import grpc
 
 from flota.cli.failures import CommandFailed
 from flota.client.session import failure_of
@@ -37,6 +34,10 @@ class Answers(Generic[T]):
 
 async def ask_all(session: Session, ask: Callable[[str], Awaitable[T]]) -> Answers[T]:
     """Call `ask` with each node's ID. Raises AioRpcError if the nodes cannot be listed, or all deny permission."""
+    import asyncio
+
+    import grpc
+
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
     answers: Answers[T] = Answers()
     few = asyncio.Semaphore(_AT_ONCE)

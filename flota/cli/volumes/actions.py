@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from flota.cli.failures import CommandFailed
 from flota.cli.output.screen import echo
 from flota.client import lookup
+from flota.client.errors import status_of
 from flota.client.formatting import suggestion
 from flota.client.lines import not_found
 from flota.model.command_lines import shell_words
@@ -46,14 +47,12 @@ async def of_this_node(session: Session, sizes: bool = False, name: str = "") ->
 
 async def of_all_nodes(session: Session) -> list[Placed]:
     """All volumes as reported by the nodes; on a worker only its own."""
-    import grpc
-
     from flota.v1.control_pb2 import ListNodesRequest
 
     try:
         nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
-    except grpc.aio.AioRpcError as error:
-        if error.code() != grpc.StatusCode.FAILED_PRECONDITION:
+    except Exception as error:
+        if status_of(error) != "FAILED_PRECONDITION":
             raise
         return await of_this_node(session)
     return [Placed(volume, node.description.hostname, node.id) for node in nodes for volume in node.description.volumes]
@@ -76,7 +75,7 @@ async def asked_of(session: Session, reported: Iterable[Placed], sizes: bool, na
         async with few:
             return await _ask(session, node_id, known, sizes, name)
 
-    answers = await asyncio.gather(*(ask(node_id, known) for node_id, known in by_node.items()))
+    answers = await session.gather(*(ask(node_id, known) for node_id, known in by_node.items()))
     return [one for answer in answers for one in answer]
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from flota.cli.output.sizes import listed_size
 from flota.cli.session import warn
+from flota.client.errors import status_of
 
 if TYPE_CHECKING:
     from google.protobuf.timestamp_pb2 import Timestamp
@@ -80,16 +81,15 @@ async def homes(session: Session, *names: str, limit: float | None = None) -> Ho
 
     The result is empty on a worker, or if no leader responds in `limit` seconds.
     """
-    import grpc
-
     from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse
 
     try:
         return Homes(await session.volume_copies.ListHomes(ListHomesRequest(names=names), timeout=limit))
-    except grpc.aio.AioRpcError as error:
-        if limit is None and error.code() != grpc.StatusCode.FAILED_PRECONDITION:
+    except Exception as error:
+        status = status_of(error)
+        if not status or (limit is None and status != "FAILED_PRECONDITION"):
             raise
-        if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+        if status == "DEADLINE_EXCEEDED":
             warn("no leader has answered, so homes and copies are not shown")
         return Homes(ListHomesResponse())
 

@@ -11,6 +11,8 @@ from flota.cli.main import main
 from flota.rpc import blocking_read
 from flota.rpc.staleness import mark_stale
 from flota.v1.control_pb2 import GetConfigRequest, GetConfigResponse, GetServiceRequest
+from flota.v1.local_pb2 import Image
+from flota.v1.types_pb2 import Volume
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -23,6 +25,8 @@ def filled(swarm: Daemon, flota: Flota) -> Daemon:
     flota("service", "create", "-d", "--name", "site", "--route", "site.test", "busybox")
     flota("network", "create", "shared")
     flota("secret", "create", "seal", "/etc/hostname")
+    swarm.agent.volumes.append(Volume(name="data"))
+    swarm.agent.images.append(Image(id="sha256:c3", references=["web:1"]))
     swarm.run(swarm.cluster.add_node("s1"))
     swarm.run(swarm.cluster.add_task("site", 1, "m1"))
     return swarm
@@ -45,7 +49,12 @@ def test_read_commands_import_neither_grpc_nor_asyncio(filled: Daemon) -> None:
         "stack ps shop",
         "stack services shop",
         "network ls",
+        "network inspect shared",
         "secret ls",
+        "volume ls",
+        "volume inspect data",
+        "image ls",
+        "image inspect web:1",
     ]
     code = f"from flota.cli.main import main\nassert not any(main(one.split()) for one in {commands})"
     assert loaded(code, "grpc", "asyncio").endswith("\n[]\n")
