@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from flota.client import lookup
@@ -10,6 +10,8 @@ from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:
     from flota.client.session import Session
+    from flota.specs.findings import Finding
+    from flota.v1.objects_pb2 import Node
     from flota.v1.specs_pb2 import NodeSpec
 
 
@@ -45,3 +47,32 @@ async def remove(
     with session.typed_errors():
         response = await session.control.RemoveNode(RemoveNodeRequest(node_id=node_id, force=force))
     report(response, warn or session.warn)
+
+
+async def check(session: Session, node_id: str, spec: NodeSpec | None) -> list[Finding]:
+    """Return the findings of a new spec, or with None of the node's removal. Raises the error of that change."""
+    import grpc
+
+    from flota.client.findings import findings_of
+    from flota.specs.findings import Finding
+    from flota.v1.control_pb2 import CheckNodeChangeRequest
+
+    try:
+        return findings_of(await session.control.CheckNodeChange(CheckNodeChangeRequest(node_id=node_id, spec=spec)))
+    except grpc.aio.AioRpcError as error:
+        if error.code() != grpc.StatusCode.UNIMPLEMENTED:
+            raise
+        return [Finding("could not check the effects on the node's tasks: the leader runs an earlier release")]
+
+
+def role_findings(
+    nodes: Collection[Node], promoted: Collection[str] = (), demoted: Collection[str] = ()
+) -> list[Finding]:
+    """Return the risk of the number of managers, once the nodes with these ids have changed their roles."""
+    from flota.specs.findings import Finding
+    from flota.specs.manager_count import count_risk
+    from flota.v1.types_pb2 import NodeRole
+
+    managers = {node.id for node in nodes if node.spec.desired_role == NodeRole.NODE_ROLE_MANAGER}
+    risk = count_risk(len(managers.union(promoted).difference(demoted)), len(nodes))
+    return [Finding(f"this leaves the swarm with {risk}", remedy="run three or five managers")] if risk else []

@@ -6,7 +6,7 @@ The findings of a change go to `warn`, or else to that of the session.
 from __future__ import annotations
 
 import copy
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
 from flota.client import lookup
@@ -158,6 +158,16 @@ async def remove(session: Session, wanted: str, warn: Callable[[str], None] | No
         report(await session.control.RemoveService(RemoveServiceRequest(service_id=service.id)), warn or session.warn)
 
 
+async def check_removal(session: Session, services: Iterable[Service]) -> list[Finding]:
+    """Return the findings of the removal of these services, or raise its error, and change nothing."""
+    from flota.client.findings import findings_of
+    from flota.v1.control_pb2 import CheckChangesRequest, RemoveServiceRequest
+
+    removals = (RemoveServiceRequest(service_id=service.id) for service in services)
+    request = CheckChangesRequest(changes=[CheckChangesRequest.Change(remove_service=one) for one in removals])
+    return findings_of(await session.control.CheckChanges(request))
+
+
 async def revisions_of(session: Session, wanted: str) -> tuple[Service, list[ServiceRevision], dict[str, str]]:
     """The service, its revisions, and names of networks by id."""
     from flota.v1.control_pb2 import GetServiceHistoryRequest, ListNetworksRequest
@@ -166,6 +176,23 @@ async def revisions_of(session: Session, wanted: str) -> tuple[Service, list[Ser
     history = (await session.control.GetServiceHistory(GetServiceHistoryRequest(service_id=service.id))).history
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     return service, list(history.revisions), {each.id: each.spec.annotations.name for each in networks}
+
+
+def scaled(service: Service, replicas: int, warn: Callable[[str], None]) -> ServiceSpec:
+    """Return the service's spec with this number of replicas. Raises InvalidInput."""
+    from flota.model.command_lines import shell_words
+    from flota.specs.schedules import schedule_of
+    from flota.specs.services.replicas import scale_refusal
+
+    if service.spec.autoscale.max_replicas:
+        # The managers would accept a count that equals the spec's or the current one, and treat it as no change.
+        raise InvalidInput(scale_refusal(service))
+    spec, name = copy.deepcopy(service.spec), service.spec.annotations.name
+    set_replicas(spec, replicas)
+    if not replicas and schedule_of(service) is not None and not spec.stopped:
+        stop = f"flota service stop {shell_words(name)}"
+        warn(f"scaling does not stop the scheduled runs of {name}; to suspend them: {stop}")
+    return spec
 
 
 def set_replicas(spec: ServiceSpec, replicas: int) -> None:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from aiohttp import web
 
 from flota.client import lookup
 from flota.client.errors import ClientError
-from flota.client.findings import findings_of
-from flota.client.nodes import change
+from flota.client.nodes import change, check, role_findings
 from flota.client.nodes import remove as remove_node
 from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.charts import charts
@@ -18,16 +17,15 @@ from flota.dashboard.listing import Listing, Status
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
 from flota.dashboard.periods import period_of
 from flota.dashboard.problems import problems_of
-from flota.dashboard.remedies import node_removal_question
+from flota.dashboard.questions import confirm, confirm_warnings
 from flota.dashboard.services import task_listing, unreachable_waits
 from flota.dashboard.view_models import NodeView
 from flota.model.command_lines import shell_words
 from flota.specs.errors import BadValue
-from flota.specs.findings import Severity, at_least
+from flota.specs.findings import Finding
 from flota.specs.node_names import node_name
 from flota.specs.syntax.pairs import key_value
 from flota.v1.control_pb2 import GetJoinTokensRequest
-from flota.v1.reboots_pb2 import PlanMaintenanceRequest
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
 
@@ -91,33 +89,34 @@ async def node(request: web.Request) -> web.StreamResponse:
             "charts": charts(app[FIGURES].points(found.id, period), period),
             "period": period,
             "status": app[CLUSTER].tables.nodes[found.id].status.message,
-            "removal_question": node_removal_question(app[CLUSTER].tables.nodes[found.id], app[CLUSTER]),
             "waits": await unreachable_waits(request, found.cells),
         }
 
     return await show(request, "node.html", make)
 
 
+async def _findings(request: web.Request, node_id: str, apply: Callable[[NodeSpec], None]) -> list[Finding]:
+    """Return the findings of a change to the node's spec, and change nothing."""
+    spec = (await lookup.node(session_of(request), node_id)).spec
+    apply(spec)
+    return await check(session_of(request), node_id, spec)
+
+
 @routes.post("/nodes/{name}/availability")
 async def availability(request: web.Request) -> web.StreamResponse:
-    """Change the availability. A drain that leaves data behind is shown first, and needs a confirmation."""
+    """Change the availability. A drain needs a confirmation."""
     wanted = await field_of(request, "availability")
     if wanted not in _AVAILABILITIES:
         raise ClientError(f"invalid availability {wanted!r}: active, pause or drain is needed")
     found = find(request)
-    if wanted == "drain" and not await field_of(request, "confirmed"):
-        plan = await session_of(request).control.PlanMaintenance(PlanMaintenanceRequest(node_id=found.id, drain=True))
-        findings = findings_of(plan)
-
-        async def make() -> Mapping[str, Any]:
-            return {"name": found.name, "url": f"/nodes/{found.id}", "findings": findings}
-
-        if at_least(Severity.DATA_LOSS, findings):
-            return await show(request, "drain.html", make, live=False)
 
     def apply(spec: NodeSpec) -> None:
         spec.availability = NodeAvailability.Value(f"NODE_AVAILABILITY_{wanted.upper()}")
 
+    if wanted == "drain":
+        await confirm(
+            request, f"Move all tasks away from {found.name}?", "Drain", await _findings(request, found.id, apply)
+        )
     await change(session_of(request), found.id, apply, warner(request))
     return await done(request, f"{found.name} {_AVAILABILITIES[wanted]}")
 
@@ -136,6 +135,14 @@ async def role(request: web.Request) -> web.StreamResponse:
     def apply(spec: NodeSpec) -> None:
         spec.desired_role = NodeRole.Value(f"NODE_ROLE_{wanted.upper()}")
 
+    findings = [finding for id in ids for finding in await _findings(request, id, apply)]
+    if wanted == "manager":
+        question = f"Make {names} {'managers' if ids[1:] else 'a manager'}? A manager has all of the swarm's secrets."
+        await confirm(request, question, "Promote", findings + role_findings(nodes.values(), promoted=ids))
+    else:
+        await confirm(
+            request, f"Make {names} a worker?", "Demote", findings + role_findings(nodes.values(), demoted=ids)
+        )
     for id in ids:
         await change(session_of(request), id, apply, warner(request))
     return await done(request, f"{names} become {wanted}s" if ids[1:] else f"{names} becomes a {wanted}")
@@ -156,6 +163,11 @@ async def label(request: web.Request) -> web.StreamResponse:
         else:
             spec.annotations.labels[key] = value
 
+    findings = await _findings(request, found.id, apply)
+    if gone:
+        await confirm(request, f"Remove the label {key} from {found.name}?", "Remove the label", findings)
+    else:
+        await confirm_warnings(request, f"Give {found.name} the label {text}?", "Set the label", findings)
     await change(session_of(request), found.id, apply, warner(request))
     return await done(request, f"{found.name} has {'no label' if gone else 'the label'} {key}")
 
@@ -164,7 +176,8 @@ async def label(request: web.Request) -> web.StreamResponse:
 async def remove(request: web.Request) -> web.StreamResponse:
     """Remove a node from the cluster. The node must be down."""
     found = find(request)
-    await lookup.node(session_of(request), found.id)
+    findings = await check(session_of(request), found.id, None)
+    await confirm(request, f"Remove {found.name} from the cluster?", "Remove", findings)
     await remove_node(session_of(request), found.id, warn=warner(request))
     return await done(request, f"{found.name} is removed", "/nodes")
 

@@ -29,6 +29,7 @@ import grpc
 import jinja2
 from aiohttp import web
 
+from flota.client.excerpts import changed_parts
 from flota.client.formatting import capital, short_id
 from flota.dashboard.access import BrowserSession, RefusedForm
 from flota.dashboard.charts import size
@@ -120,6 +121,7 @@ def environment() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     made.globals["asset"] = lambda name: f"/assets/{assets[name].mark}/{name}"
+    made.globals["changed_parts"] = changed_parts
     filters: dict[str, Callable[..., Any]] = {
         "shell_words": shell_words,
         "short_id": short_id,

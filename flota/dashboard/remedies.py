@@ -18,16 +18,17 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeState
 
-_MAX_NAMED_VOLUMES = 10
-
 
 class Remedy(NamedTuple):
-    """A button that posts `fields` to `url` after `question` is confirmed. Without a question it is a link."""
+    """A button that posts `fields` to `url` after `question` is confirmed. With neither of them it is a link.
+
+    A button has no question if its action always asks (questions.py).
+    """
 
     label: str
     url: str
     question: str = ""
-    fields: Mapping[str, str] = {}
+    fields: Mapping[str, str] | None = None
 
 
 def remedies(problem: Problem, cluster: Watched, rights: Rights) -> list[Remedy]:
@@ -48,15 +49,6 @@ def remedies(problem: Problem, cluster: Watched, rights: Rights) -> list[Remedy]
             buttons += _for_nodes(command, cluster)
             buttons += _for_admins(command, cluster)
     return buttons
-
-
-def node_removal_question(node: Node, cluster: Watched) -> str:
-    """The confirmation before a node is removed. It names the volumes that stay on the node."""
-    question = f"Remove {node_name(node)} from the cluster?"
-    if homes := sorted(home.name for home in cluster.storage.homes if home.node_id == node.id):
-        more = ", …" if len(homes) > _MAX_NAMED_VOLUMES else ""
-        question += f" These volumes stay on it, and their tasks wait: {', '.join(homes[:_MAX_NAMED_VOLUMES])}{more}"
-    return question
 
 
 def sync_question(stack: str) -> str:
@@ -91,9 +83,7 @@ def _for_services(command: list[str], name: str, cluster: Watched) -> Iterator[R
         case ["service", "resume"]:
             yield Remedy("Resume the update", f"{url}/resume", f"Resume the update of {name}?")
         case ["service", "rollback"]:
-            yield Remedy(
-                "Roll back", f"{url}/rollback", f"Roll {name} back to its previous version?", {"revision": "0"}
-            )
+            yield Remedy("Roll back", f"{url}/rollback", fields={"revision": "0"})
         case ["service", "update", "--limit-memory", _]:
             yield Remedy("Change the limit", f"{url}/change")
         case ["service", "promote"]:
@@ -132,7 +122,7 @@ def _for_nodes(command: list[str], cluster: Watched) -> Iterator[Remedy]:
     match command:
         case ["node", "rm", name]:
             for node in named(name):
-                yield Remedy(f"Remove {name}", f"/nodes/{node.id}/remove", node_removal_question(node, cluster))
+                yield Remedy(f"Remove {name}", f"/nodes/{node.id}/remove", fields={})
         case ["node", "update", "--availability", "active", name]:
             for node in named(name):
                 question = f"Let {name} take tasks again?"
@@ -142,12 +132,11 @@ def _for_nodes(command: list[str], cluster: Watched) -> Iterator[Remedy]:
             ids = [node.id for node in named(*names) if node.status.state == NodeState.NODE_STATE_READY]
             if ids and len(ids) == len(names):
                 listed, fields = " and ".join(names), {"role": "manager", "others": " ".join(ids[1:])}
-                question = f"Make {listed} {'managers' if ids[1:] else 'a manager'}?"
-                yield Remedy(f"Promote {listed}", f"/nodes/{ids[0]}/role", question, fields)
+                yield Remedy(f"Promote {listed}", f"/nodes/{ids[0]}/role", fields=fields)
         case ["node", "demote", *names]:
             for node in named(*names):
                 name = node_name(node)
-                yield Remedy(f"Demote {name}", f"/nodes/{node.id}/role", f"Make {name} a worker?", {"role": "worker"})
+                yield Remedy(f"Demote {name}", f"/nodes/{node.id}/role", fields={"role": "worker"})
 
 
 def _for_admins(command: list[str], cluster: Watched) -> Iterator[Remedy]:

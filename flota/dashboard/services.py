@@ -17,10 +17,12 @@ from flota.client.findings import report
 from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.services import (
     change,
+    check_removal,
+    check_update,
     restart_tasks,
     revisions_of,
+    scaled,
     send_update,
-    set_replicas,
     set_spec,
     start_tasks,
     stop_tasks,
@@ -29,7 +31,8 @@ from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.listing import Listing, Status
-from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
+from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, segment, session_of, show
+from flota.dashboard.questions import confirm, confirm_warnings
 from flota.dashboard.usage_history import Used
 from flota.dashboard.view_models import Cell, ServiceView, task_renamer, urgent_first
 from flota.model.stack_records import RECORD
@@ -37,7 +40,7 @@ from flota.model.task_states import is_terminal, short_name
 from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.specs.sort_keys import creation_order
-from flota.stacks.plan import differences
+from flota.stacks.plan import differences, plan_update
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
     ExplainServiceRequest,
@@ -384,8 +387,10 @@ async def scale(request: web.Request) -> web.StreamResponse:
     if not wanted.isascii() or not wanted.isdigit() or len(wanted) > 6:
         raise ClientError(f"invalid number of replicas {wanted!r}: a whole number is needed")
     service = await lookup.service(session_of(request), name)
-    spec = copy.deepcopy(service.spec)
-    set_replicas(spec, int(wanted))
+    warnings: list[str] = []
+    spec = scaled(service, int(wanted), warnings.append)
+    warnings += await check_update(session_of(request), service, UpdateServiceRequest(spec=spec))
+    await confirm_warnings(request, f"Scale {name} to {wanted}?", "Scale", warnings)
     await set_spec(session_of(request), service, spec, warner(request))
     return await done(request, f"{name} is scaled to {wanted}")
 
@@ -399,7 +404,11 @@ async def run(request: web.Request) -> web.StreamResponse:
         "stop": (stop_tasks, f"{name} is stopped"),
         "start": (start_tasks, f"{name} is started"),
     }
-    apply, text = verbs[request.match_info["verb"]]
+    verb, service = request.match_info["verb"], await lookup.service(session_of(request), name)
+    (apply, text), spec = verbs[verb], copy.deepcopy(service.spec)
+    if apply(spec):
+        findings = await check_update(session_of(request), service, UpdateServiceRequest(spec=spec))
+        await confirm_warnings(request, f"{verb.capitalize()} {name}?", verb.capitalize(), findings)
     await change(session_of(request), name, apply, warner(request))
     return await done(request, text)
 
@@ -416,9 +425,11 @@ async def end_canary(request: web.Request) -> web.StreamResponse:
     if request.match_info["verb"] == "promote":
         await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=service.id))
         return await done(request, f"The update of {name} begins")
-    await send_update(
-        session, service, UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS), warner(request)
+    update = UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS)
+    await confirm_warnings(
+        request, f"Remove the canary of {name}?", "Abort", await check_update(session, service, update)
     )
+    await send_update(session, service, update, warner(request))
     return await done(request, f"{name} keeps its old version")
 
 
@@ -431,13 +442,18 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     session = session_of(request)
     service = await lookup.service(session, name)
     back = UpdateServiceRequest.ROLLBACK_PREVIOUS
-    await send_update(
-        session,
-        service,
-        UpdateServiceRequest(spec=service.spec, rollback=back, rollback_to=int(number)),
-        warner(request),
-    )
+    update = UpdateServiceRequest(spec=service.spec, rollback=back, rollback_to=int(number))
     target = f"revision {number}" if int(number) else "its previous version"
+    question, findings = f"Roll {name} back to {target}?", await check_update(session, service, update)
+    if int(number):
+        # The page of revisions has shown the differences.
+        await confirm_warnings(request, question, "Roll back", findings)
+    else:
+        tables = request.app[CLUSTER].tables
+        networks = {network.id: network.spec.annotations.name for network in tables.networks.values()}
+        step = plan_update(service, service.previous_spec, networks, len(find(request).cells))
+        await confirm(request, question, "Roll back", findings, [step])
+    await send_update(session, service, update, warner(request))
     return await done(request, f"{name} goes back to {target}", f"/services/{name}")
 
 
@@ -456,5 +472,7 @@ async def remove(request: web.Request) -> web.StreamResponse:
     if await field_of(request, "name") != name:
         raise ClientError(f"nothing was removed: type {name} to remove it")
     control, service = session_of(request).control, await lookup.service(session_of(request), name)
+    await confirm_warnings(request, f"Remove {name}?", "Remove", await check_removal(session_of(request), [service]))
     report(await control.RemoveService(RemoveServiceRequest(service_id=service.id)), warner(request))
-    return await done(request, f"{name} is removed", "/services")
+    stack = service.spec.annotations.labels.get(STACK)
+    return await done(request, f"{name} is removed", f"/stacks/{segment(stack)}" if stack else "/services")

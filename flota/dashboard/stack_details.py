@@ -10,10 +10,12 @@ from aiohttp import web
 from flota.client.formatting import natural
 from flota.client.summaries import ports_text
 from flota.dashboard.addresses import ADDRESSES
+from flota.dashboard.cluster import Tables
 from flota.dashboard.pages import CLUSTER
 from flota.dashboard.uses import Uses
 from flota.dashboard.volumes import rows_with_users
-from flota.specs.ownership import STACK
+from flota.model.stack_records import is_record
+from flota.specs.ownership import GENERATED, STACK
 from flota.specs.versions import mounted_by, without_replaced
 from flota.v1.objects_pb2 import Secret, Service
 
@@ -39,6 +41,16 @@ async def details(request: web.Request, name: str, uses: Uses) -> Mapping[str, A
         "volumes": volumes,
         "secrets": sorted(secrets, key=natural),
     }
+
+
+def stacks_with_objects(tables: Tables) -> set[str]:
+    """Return the stacks that have a network, secret or config to remove. Generated secrets outlive their stacks."""
+    labels = [
+        *(network.spec.annotations.labels for network in tables.networks.values()),
+        *(secret.spec.annotations.labels for secret in tables.secrets.values()),
+        *(config.spec.annotations.labels for config in tables.configs.values() if not is_record(config)),
+    ]
+    return {each[STACK] for each in labels if each.get(STACK) and GENERATED not in each}
 
 
 def _is_of(obj: Service | Secret, stack: str) -> bool:

@@ -10,27 +10,31 @@ from aiohttp import web
 
 from flota.client.errors import ClientError
 from flota.client.formatting import natural, seconds_of
+from flota.client.services import check_removal
 from flota.client.stacks import actions
 from flota.client.stacks.git_sync import followed
-from flota.client.stacks.inventory import find_revision, history, services_of
-from flota.client.stacks.releases import decide, release_of
+from flota.client.stacks.inventory import find_revision, history, inventory
+from flota.client.stacks.releases import abort_findings, decide, release_of
 from flota.client.stacks.reporting import GroupingReporter, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
 from flota.dashboard.listing import Listing
 from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, require, segment, session_of, show
 from flota.dashboard.polled_state import following
 from flota.dashboard.problems import problem_list, visible_problems
+from flota.dashboard.questions import confirm, confirm_warnings
 from flota.dashboard.remedies import sync_question
-from flota.dashboard.stack_details import details
+from flota.dashboard.stack_details import details, stacks_with_objects
 from flota.dashboard.tones import RANKS, count_of, tone_of
 from flota.dashboard.uses import Uses
 from flota.dashboard.view_models import ServiceView, urgent_first
 from flota.specs import stack_releases
 from flota.specs.dashboard import host_of
+from flota.specs.findings import Finding
 from flota.specs.problems import is_advice
 from flota.specs.wording import brief
+from flota.stacks.model import StackState
 from flota.v1.following_pb2 import SyncStackRequest
-from flota.v1.stack_pb2 import Release, StackRevision
+from flota.v1.stack_pb2 import Release
 
 routes = web.RouteTableDef()
 
@@ -39,9 +43,9 @@ _COMPARED_LENGTH = 60
 _USES_SECONDS = 2.0
 
 
-def grouped(services: list[ServiceView], followed_names: Iterable[str]) -> list[tuple[str, list[ServiceView]]]:
-    """Group the services by stack. Stacks that follow a git repository are listed even before their first deploy."""
-    names = sorted({*followed_names, *(service.stack for service in services if service.stack)}, key=natural)
+def grouped(services: list[ServiceView], other_names: Iterable[str]) -> list[tuple[str, list[ServiceView]]]:
+    """Group the services by stack. The stacks in `other_names` are listed even without a service."""
+    names = sorted({*other_names, *(service.stack for service in services if service.stack)}, key=natural)
     return [(name, [service for service in services if service.stack == name]) for name in names]
 
 
@@ -51,7 +55,8 @@ async def stacks(request: web.Request) -> web.StreamResponse:
     app = request.app
 
     async def make() -> Mapping[str, Any]:
-        found = grouped(urgent_first(app[VIEWS].services(app[CLUSTER].tables)), app[CLUSTER].storage.followed)
+        others = {*app[CLUSTER].storage.followed, *stacks_with_objects(app[CLUSTER].tables)}
+        found = grouped(urgent_first(app[VIEWS].services(app[CLUSTER].tables)), others)
         statuses = {name: _status(request, name) for name, _ in found}
         found.sort(key=lambda stack: RANKS[status[0] if (status := statuses[stack[0]]) else "ok"])
         listing = Listing(
@@ -92,9 +97,10 @@ async def stack(request: web.Request) -> web.StreamResponse:
         job = app[JOBS].of(f"stack {name}")
         services = [each for each in urgent_first(app[VIEWS].services(app[CLUSTER].tables)) if each.stack == name]
         from_git = (await followed(session_of(request))).get(name)
-        if not services and job is None and from_git is None:
+        revisions, objects = await history(session_of(request), name), await details(request, name, uses)
+        is_removable = bool(services or from_git or revisions) or name in stacks_with_objects(app[CLUSTER].tables)
+        if not (is_removable or job or objects["volumes"] or objects["secrets"]):
             raise web.HTTPNotFound(text=f"No stack is called {name}.")
-        revisions = await history(session_of(request), name)
         release = await release_of(session_of(request), name)
         git = from_git and following(from_git)
         state, note = stack_releases.shown(release)
@@ -106,7 +112,10 @@ async def stack(request: web.Request) -> web.StreamResponse:
             outcomes[0] = state
         shown_errors = f"{note} {git.note}" if git else note
         return {
-            **await details(request, name, uses),
+            **objects,
+            "is_removable": is_removable,
+            "can_promote": not (release.refuses_promotion or release.has_failed_job),
+            "can_abort": stack_releases.has_way_back(release, (service.id for service in services)),
             "name": name,
             "status": _status(request, name),
             "problems": problem_list(request, lambda problem: problem.stack == name, shown_errors),
@@ -128,7 +137,6 @@ async def stack(request: web.Request) -> web.StreamResponse:
                     "summary": each.revision.summary,
                     "outcome": outcome,
                     "warnings": list(each.revision.warnings),
-                    "removes": _removed_by(each.revision, (service.name for service in services)),
                 }
                 for each, outcome in zip(revisions, outcomes, strict=True)
             ],
@@ -140,11 +148,6 @@ async def stack(request: web.Request) -> web.StreamResponse:
 def require_stack(request: web.Request, name: str) -> None:
     """Raises HTTPForbidden unless the user may change the stack."""
     require(request, browser_session_of(request).rights.change(name), f"change the stack {name}")
-
-
-def _removed_by(revision: StackRevision, services: Iterable[str]) -> str:
-    """The names of the services that a rollback to `revision` may remove."""
-    return ", ".join(sorted({*services} - {spec.annotations.name for spec in revision.services}))
 
 
 class _JobReporter(GroupingReporter):
@@ -172,15 +175,14 @@ def start_job(request: web.Request, name: str, work: Callable[[Reporter], Awaita
 
 @routes.post("/stacks/{name}/rollback")
 async def rollback(request: web.Request) -> web.StreamResponse:
-    """Roll back to a revision."""
+    """Roll back to a revision, once the user has confirmed the plan."""
     name, number = request.match_info["name"], await field_of(request, "revision")
     if not number.isascii() or not number.isdigit():
         raise ClientError(f"invalid revision {number!r}: a number is needed")
     session = session_of(request)
     chosen = find_revision(await history(session, name), name, int(number))
-    removed = _removed_by(chosen, (service.spec.annotations.name for service in await services_of(session, name)))
-    if removed and removed != await field_of(request, "removes"):
-        raise ClientError(f"nothing was changed: revision {number} lacks {removed}, which was not confirmed")
+    plan, warnings = await actions.plan_rollback(session, name, chosen)
+    await confirm(request, f"Bring the stack {name} back to revision {number}?", "Roll back", warnings, plan.steps)
     start_job(request, name, lambda reporter: actions.roll_back(session, name, chosen, reporter=reporter))
     return await done(request, f"Stack {name} goes back to revision {number}", f"/stacks/{segment(name)}")
 
@@ -190,6 +192,12 @@ async def rollback(request: web.Request) -> web.StreamResponse:
 async def decide_release(request: web.Request) -> web.StreamResponse:
     """Promote or abort the stack's release."""
     name, session, aborts = request.match_info["name"], session_of(request), request.path.endswith("/abort")
+    require_stack(request, name)
+    if aborts and (findings := await abort_findings(session, name)):
+        await confirm(request, f"End the release of stack {name}?", "End the release", findings)
+        await decide(session, name, Reporter(), aborts=True, detach=True)
+        text = f"The release of stack {name} has ended, and nothing was rolled back"
+        return await done(request, text, f"/stacks/{segment(name)}", tone="bad")
     start_job(request, name, lambda reporter: decide(session, name, reporter, aborts=aborts))
     text = f"The release of stack {name} is being {'aborted' if aborts else 'promoted'}"
     return await done(request, text, f"/stacks/{segment(name)}")
@@ -210,11 +218,29 @@ async def remove(request: web.Request) -> web.StreamResponse:
     name = request.match_info["name"]
     if await field_of(request, "name") != name:
         raise ClientError(f"nothing was removed: type {name} to remove it")
+    require_stack(request, name)
     session = session_of(request)
+    existing = await inventory(session, name)
+    findings = [*await check_removal(session, existing.services.values()), *await _used_elsewhere(request, existing)]
+    await confirm_warnings(request, f"Remove the stack {name}?", "Remove", findings)
 
     async def work(reporter: Reporter) -> None:
-        for failure in await actions.remove(session, name, reporter=reporter) or ():
-            reporter.warn(failure)
+        left = await actions.remove(session, name, reporter=reporter)
+        if left is None:
+            raise ClientError(f"nothing found in stack {name}")
+        if left:
+            raise ClientError("; ".join(actions.removal_errors(left)))
 
     start_job(request, name, work)
-    return await done(request, f"Stack {name} is being removed", "/stacks")
+    return await done(request, f"The removal of stack {name} has begun", f"/stacks/{segment(name)}")
+
+
+async def _used_elsewhere(request: web.Request, stack: StackState) -> list[Finding]:
+    """Return a warning for each of the stack's objects that a service outside the stack uses."""
+    findings = []
+    for kind in ("network", "secret", "config"):
+        names = {obj.id: name for name, obj in getattr(stack, f"{kind}s").items()}
+        for id, uses in (await Uses(request, f"{kind}s").of(list(names))).items():
+            if users := [use.name for use in uses if use.kind == "service" and use.name not in stack.services]:
+                findings.append(Finding(f"{kind} {names[id]} cannot be removed: it is in use by {', '.join(users)}"))
+    return findings

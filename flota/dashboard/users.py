@@ -12,10 +12,12 @@ from flota.client.audit_sentences import change_sentence, sentence
 from flota.client.errors import ClientError
 from flota.client.formatting import seconds_of
 from flota.client.invitations import Invitation
-from flota.dashboard.actions import done, field_of, show_once
+from flota.client.users import of_resignation
+from flota.dashboard.actions import done, field_of, show_once, warner
 from flota.dashboard.listing import Listing
-from flota.dashboard.pages import CLUSTER, session_of, show
+from flota.dashboard.pages import CLUSTER, browser_session_of, session_of, show
 from flota.dashboard.problems import problems_of
+from flota.dashboard.questions import confirm
 from flota.dashboard.rights import Rights
 from flota.model.command_lines import shell_words
 from flota.rpc.auth.rights import role_word
@@ -111,6 +113,9 @@ async def change(request: web.Request) -> web.StreamResponse:
     if role == UserRole.USER_ROLE_OPERATOR:
         call.all_stacks = not stacks
         call.stacks.extend(sorted(stacks))
+    if name == browser_session_of(request).name and role != UserRole.USER_ROLE_ADMIN:
+        findings = await of_resignation(session_of(request), name)
+        await confirm(request, f"Change your own role to {role_word(role)}?", "Change my role", findings)
     user = (await stub.UpdateUser(call)).user
     return await done(request, f"{name} is {Rights(user.role, tuple(user.stacks))}", "/users")
 
@@ -119,8 +124,12 @@ async def change(request: web.Request) -> web.StreamResponse:
 async def remove(request: web.Request) -> web.StreamResponse:
     """Remove a user, which ends the user's sessions."""
     name = request.match_info["name"]
+    if name == browser_session_of(request).name:
+        await confirm(request, "Remove your own user?", "Remove me", await of_resignation(session_of(request), name))
     removal = await session_of(request).users.RemoveUser(RemoveUserRequest(name=name))
-    return await done(request, "; ".join([f"{name} is removed", *removal_effects(name, removal)]), "/users")
+    for effect in removal_effects(name, removal):
+        warner(request)(effect)
+    return await done(request, f"{name} is removed", "/users")
 
 
 @routes.get("/audit")

@@ -4,10 +4,12 @@ The leader observes the release's services (manager/controllers/stacks/verdict.p
 `next_state` returns. docs/reference/stack-releases.md has the same table.
 """
 
+from collections.abc import Iterable
 from enum import Enum
 from typing import TypeAlias
 
 from flota.model.command_lines import shell_words
+from flota.specs.findings import Finding
 from flota.specs.fixes import Fix, offer
 from flota.v1.following_pb2 import FollowStatus
 from flota.v1.stack_pb2 import Release
@@ -76,6 +78,22 @@ def is_active(release: Release) -> bool:
 def yields_to_commit(release: Release) -> bool:
     """Whether a newer commit can be deployed now, because the release has ended or may be superseded."""
     return not is_active(release) or next_state(release.state, Event.NEW_COMMIT) is not None
+
+
+def has_way_back(release: Release, service_ids: Iterable[str]) -> bool:
+    """Whether a rollback would change one of the stack's services. False for a stack's first release."""
+    created = {member.id for member in release.members if not member.before}
+    has_older_services = not created.issuperset(service_ids) or len(created) < len(release.members)
+    return has_older_services and any(not member.restored and not member.left for member in release.members)
+
+
+def no_way_back(stack: str) -> Finding:
+    """Return the warning for the abort of a release that has no way back."""
+    return Finding(
+        f"stack {stack} has no earlier version to go back to: "
+        "an abort only ends the release, and a failing service keeps failing",
+        remedy=f"deploy a corrected file, or remove the stack: flota stack rm {shell_words(stack)}",
+    )
 
 
 def state_name(state: State) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -14,12 +15,14 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.client import lookup
-from flota.client.nodes import change
+from flota.client.nodes import change, role_findings
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from flota.v1.specs_pb2 import NodeSpec
+
+_COUNT_SECONDS = 2.0
 
 
 @click.command(
@@ -110,7 +113,8 @@ async def update(
         await print_plans(session, [await lookup.node(session, node)], drain=True, form=form)
         return
     if not wait:
-        await change(session, node, apply)
+        if await change(session, node, apply) and role is not None:
+            await _warn_of_manager_count(session)
         echo(node)
         return
     from flota.cli.swarm.draining import services_on, wait_until_empty
@@ -119,6 +123,18 @@ async def update(
     await change(session, node, apply)
     echo(node)
     await wait_until_empty(session, await lookup.node(session, node), service_ids, limit)
+
+
+async def _warn_of_manager_count(session: Session) -> None:
+    """Warn of the number of managers that is left. A command that has demoted its own manager may get no answer."""
+    import grpc
+
+    from flota.v1.control_pb2 import ListNodesRequest
+
+    with suppress(grpc.aio.AioRpcError):
+        answer = await session.control.ListNodes(ListNodesRequest(), timeout=_COUNT_SECONDS)
+        for finding in role_findings(answer.nodes):
+            session.warn(finding)
 
 
 def _time_limit(timeout: str | None, wait_timeout: str | None) -> float | None:
@@ -149,6 +165,7 @@ async def promote(session: Session, nodes: tuple[str, ...]) -> None:
         return f"Node {node} is already a manager."
 
     await for_each(session, nodes, one)
+    await _warn_of_manager_count(session)
 
 
 @click.command(cls=Command, examples=["flota node demote m2 m3"])
@@ -177,3 +194,4 @@ async def demote(session: Session, nodes: tuple[str, ...]) -> None:
         return f"Node {node} is already a worker."
 
     await for_each(session, nodes, one)
+    await _warn_of_manager_count(session)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-
 import click
 
 from flota.cli import completion
@@ -14,7 +12,6 @@ from flota.cli.service.outcome import FollowOptions, change, change_each
 from flota.cli.session import Session, warn, with_session
 from flota.client import lookup
 from flota.client.errors import InvalidInput
-from flota.model.command_lines import shell_words
 
 
 async def go_back(session: Session, service: str, options: FollowOptions, to: int = 0) -> None:
@@ -69,28 +66,16 @@ async def scale(
     session: Session, scales: tuple[str, ...], detach: bool, stall_timeout: float | None, form: str | None, quiet: bool
 ) -> None:
     """Set the number of replicas of one or more services. All are checked before any is changed."""
-    from flota.client.services import set_replicas
-    from flota.specs.schedules import schedule_of
-    from flota.specs.services.replicas import scale_refusal
+    from flota.client.services import scaled
 
     wanted = [_scale(text) for text in scales]
     found = await lookup.every(session, lookup.service, [name for name, _ in wanted])
     changes = []
     for (name, replicas), service in zip(wanted, found, strict=True):
-        spec = copy.deepcopy(service.spec)
         try:
-            if service.spec.autoscale.max_replicas:
-                # Refuse autoscaled services in the client. The managers would accept a count that equals the spec's or
-                # the current replica count, because they treat it as no change.
-                raise InvalidInput(scale_refusal(service))
-            set_replicas(spec, replicas)
+            spec = scaled(service, replicas, warn)
         except InvalidInput as error:
             raise CommandFailed(f"{name}: {error}") from None
-        if not replicas and schedule_of(service) is not None and not spec.stopped:
-            warn(
-                f"scaling does not stop the scheduled runs of {name}; to suspend them: "
-                f"flota service stop {shell_words(name)}"
-            )
         changes.append((service, spec, f"{name} scaled to {replicas}"))
     options = FollowOptions(detach, quiet, form, stall_timeout)
     await change_each(session, changes, options)

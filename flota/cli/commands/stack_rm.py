@@ -60,7 +60,7 @@ async def _remove(
     from flota.cli.interrupts import WaitTimedOut, wait_limit
     from flota.cli.stack.reporting import printing
     from flota.client.stacks import data
-    from flota.client.stacks.actions import remove
+    from flota.client.stacks.actions import removal_errors, remove
 
     planned = await data.planned(session, name) if volumes else None
     if planned is not None and not _is_confirmed(name, planned, force):
@@ -77,7 +77,7 @@ async def _remove(
             return [f"{error}{again}"]
         if left is None:
             echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
-    return [f"failed to remove {failure}" for failure in left or ()]
+    return removal_errors(left or ())
 
 
 def _is_confirmed(name: str, planned: RemoveStackVolumesResponse, force: bool) -> bool:

@@ -18,6 +18,7 @@ from flota.cli.commands.user import (
     max_memory_option,
     quota_of,
 )
+from flota.cli.commands.user_removal import warn_of_resignation
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
@@ -146,6 +147,8 @@ async def update(
     request.remove_stacks.extend(stack_rm)
     await check_supported(session, stack_add or stacks, quota)
     covered = await covered_stacks(session, (*stacks, *stack_add))
+    if role not in (None, "admin"):
+        await warn_of_resignation(session, name)
     user = (await session.users.UpdateUser(request)).user
     echo(name)
     for line in covered:

@@ -32,6 +32,7 @@ async def rm(session: Session, names: tuple[str, ...], successor: str | None) ->
         raise BadFlag(f"invalid --transfer-to {successor!r}: that user is being removed")
 
     async def remove(name: str) -> None:
+        await warn_of_resignation(session, name)
         for line in await _transfer(session, name, successor) if successor is not None else ():
             echo(line, err=True)
         for line in removal_effects(name, await session.users.RemoveUser(RemoveUserRequest(name=name))):
@@ -60,3 +61,14 @@ async def _transfer(session: Session, name: str, successor: str) -> list[str]:
 
     answer = await session.users.TransferOwnership(TransferOwnershipRequest(name=name, to=successor))
     return [f"the {described(one.kind, one.name)} now belongs to {successor}" for one in answer.transferred]
+
+
+async def warn_of_resignation(session: Session, name: str) -> None:
+    """Warn if `name`, who is about to be no admin, is the caller."""
+    from flota.client.users import of_resignation
+    from flota.v1.users_pb2 import GetCallerRequest, UserRole
+
+    caller = (await session.users.GetCaller(GetCallerRequest())).user
+    if (caller.name, caller.role) == (name, UserRole.USER_ROLE_ADMIN):
+        for finding in await of_resignation(session, name):
+            session.warn(finding)

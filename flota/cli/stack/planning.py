@@ -12,6 +12,7 @@ from flota.cli.output.colours import painted
 from flota.cli.output.objects import print_data
 from flota.cli.output.screen import echo, is_for_people
 from flota.cli.session import warn
+from flota.client.excerpts import changed_parts
 from flota.client.formatting import ellipsis
 from flota.specs.findings import Finding, Severity, at_least, grouped
 
@@ -106,17 +107,8 @@ def _change(change: Change) -> str:
         return painted(f"    + {change.key}: {_short(change.new or '')}", "green")
     if change.new is None:
         return painted(f"    - {change.key}: {_short(change.old)}", "red")
-    old, new = map(_short, _near_difference(change.old, change.new))
+    old, new = changed_parts(change.old, change.new, _LONGEST)
     return painted(f"    ~ {change.key}:", "yellow", f" {old} → {new}")
-
-
-def _near_difference(old: str, new: str) -> tuple[str, str]:
-    """Drop the common prefix of two texts if it would hide their difference when they are shortened."""
-    if _short(old) != _short(new):
-        return old, new
-    same = next((n for n, (a, b) in enumerate(zip(old, new, strict=False)) if a != b), min(len(old), len(new)))
-    start = same - _LONGEST // 5
-    return (f"…{old[start:]}", f"…{new[start:]}") if start > 0 else (old, new)
 
 
 def _short(text: str) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -152,6 +152,11 @@ async def remove(
     run_id = await submit(session, name, _run_options(Options(detach=detach)), reporter, call)
     await RunWatcher(session, run_id, reporter).run()
     return reporter.not_removed
+
+
+def removal_errors(left: Iterable[str]) -> list[str]:
+    """Return the errors for the lines that `remove` has returned. A removal with an error has failed."""
+    return [f"failed to remove {failure}" for failure in left]
 
 
 async def _run(

@@ -12,7 +12,7 @@ from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation
 from flota.manager.operations.registry_logins import ignored_login
 from flota.manager.store import Store, Transaction
-from flota.specs.findings import POLLED_IMAGE_TAKEN_BACK, Finding, Severity, by_severity
+from flota.specs.findings import IMAGE_GOES_BACK, POLLED_IMAGE_TAKEN_BACK, Finding, Severity, by_severity
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import Stack
 
@@ -54,7 +54,7 @@ def limited(findings: list[Finding]) -> list[Finding]:
 def remember_notes(stack: Stack, findings: Iterable[Finding]) -> None:
     """Record in `stack` that a deploy has shown these findings. Every rollback names the images that it takes back."""
     notes = (finding for finding in findings if finding.severity == Severity.NOTE)
-    new = (_digest(note) for note in notes if note.code != POLLED_IMAGE_TAKEN_BACK)
+    new = (_digest(note) for note in notes if note.code not in (IMAGE_GOES_BACK, POLLED_IMAGE_TAKEN_BACK))
     stack.shown_notes[:] = [*stack.shown_notes, *new][-_MAX_REMEMBERED:]
 
 

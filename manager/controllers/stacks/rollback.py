@@ -10,6 +10,7 @@ from flota.model.task_states import REPLICAS
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout import updates
 from flota.specs.rollout.port_setting import keep_choice, keep_choice_after_failure
+from flota.specs.stack_releases import has_way_back
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.difference import differing_fields, merged
 from flota.stacks.one_shots import run_once
@@ -28,9 +29,7 @@ class _Left(Exception):
 
 def is_possible(tx: Transaction, run: StackRun) -> bool:
     """Whether there is anything to roll back to. False for a stack's first release."""
-    created = {member.id for member in run.release.members if not member.before}
-    has_older_services = any(service.id not in created for service in tx.services.by("stack", run.stack))
-    return bool(undecided(run.release)) and (has_older_services or len(created) < len(run.release.members))
+    return has_way_back(run.release, (service.id for service in tx.services.by("stack", run.stack)))
 
 
 def undecided(release: Release) -> list[Release.Member]:

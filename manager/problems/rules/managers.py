@@ -14,6 +14,7 @@ from flota.manager.problems.model import (
 from flota.manager.problems.rules.nodes import is_lost
 from flota.model.command_lines import shell_words
 from flota.specs.fixes import Fix, offer
+from flota.specs.manager_count import count_risk
 from flota.specs.node_names import node_name
 from flota.specs.problems import NO_LEADER_CODE, RESTORE_QUORUM
 from flota.specs.reboots import is_expected_back
@@ -129,14 +130,9 @@ def slow_disks(view: View) -> Findings:
 def manager_count(view: View) -> Findings:
     nodes = view.store.nodes
     count = nodes.count("role", NodeRole.NODE_ROLE_MANAGER)
-    if count == 1 and len(nodes) > 1:
-        text, missing = "the swarm has only one manager: if it fails, nothing can be changed", 2
-    elif count == 2:
-        text, missing = "the swarm has two managers: if either fails, nothing can be changed", 1
-    elif count and count % 2 == 0:
-        text, missing = f"the swarm has {count} managers, which tolerate no more failures than {count - 1}", 1
-    else:
+    if not (risk := count_risk(count, len(nodes))):
         return
+    text, missing = f"the swarm has {risk}", 2 if count == 1 else 1
     candidates = nodes.by("role", NodeRole.NODE_ROLE_WORKER)
     workers = sorted(node_name(node) for node in candidates if node.status.state != NodeState.NODE_STATE_DOWN)[:missing]
     promote = offer(f"flota node promote {shell_words(*workers)}")

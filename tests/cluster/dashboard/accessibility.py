@@ -84,7 +84,7 @@ def every_page(page: Page) -> Iterator[str]:
         ("nodes", "/nodes", (), "table"),
         ("join", "", ("Add a worker",), "#command"),
         ("node", "/nodes/m1", (), "table"),
-        ("drain", "", ("Drain", "Yes"), ".warning"),
+        ("question", "", ("Drain",), ".warning"),
         ("task", "/services/files", ("files.1",), "text=Open a shell"),
         ("shell", "", ("Open a shell",), ".xterm-rows"),
         ("stacks", "/stacks", (), ".card"),

@@ -21,6 +21,7 @@ from tests.cluster.dashboard.scene import chromium, dashboard, deploy, flota_at,
 from tests.cluster.dashboard.team import HOST, ask, enter, invite, sign_on
 from tests.cluster.dashboard.visitor import Visitor, text_of
 from tests.cluster.waiting import wait_until
+from tests.unit.dashboard.forms import Forms, confirmation
 
 pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.slow]
 expect.set_options(timeout=60_000)
@@ -429,8 +430,9 @@ def test_a_lost_node_is_removed_and_the_copy_of_its_volume_promoted(admin: Visit
     admin.sees("/nodes", "last heartbeat")
     admin.sees(f"/nodes/{lost_node}", f"Last heartbeat.*critical node {lost_node}")
     admin.sees(admin.link("/services/wiki_db", r"Why\?"), "✕ [^✓]*wiki_data")
-    assert re.search('stay on it, and their tasks wait: [^"]*wiki_data', admin.request("/"))
-    assert f"{lost_node} is removed" in admin.press("/", f"Remove {lost_node}")
+    question = admin.request(*Forms(admin.request("/")).by_button[f"Remove {lost_node}"])
+    assert re.search(f"volume [^<]*wiki_data[^<]* stays on {lost_node}", question)
+    assert f"{lost_node} is removed" in admin.request(*confirmation(question))
     admin.sees("/services/wiki_db", "node removed")
     form = admin.link("/resources/volumes", "Promote a copy")
     admin.sees(form, f"replaces wiki_data on {lost_node}")

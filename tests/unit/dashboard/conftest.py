@@ -19,7 +19,7 @@ from flota.v1.control_pb2 import CreateServiceRequest
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.addresses import free_address
 from tests.unit.cli.daemon import Daemon
-from tests.unit.dashboard.forms import Forms
+from tests.unit.dashboard.forms import Forms, confirmation
 
 NODES = ("w1", "w2")
 
@@ -85,6 +85,11 @@ class Site:
         action, fields = form
         assert {"csrf", *typed} <= fields.keys()
         return await self.post(action, **(fields | typed))
+
+    async def confirm(self, page: str) -> str:
+        """Answer a page that asks before an action, and return the resulting page."""
+        action, fields = confirmation(page)
+        return await self.post(action, **fields)
 
     async def deploy(self, text: str, *, fails: bool = False, **fields: str) -> str:
         """Plan and deploy `text` as the stack shop, and wait for completion. Return the plan page."""

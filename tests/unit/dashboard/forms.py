@@ -31,3 +31,10 @@ class Forms(HTMLParser):
             self._form = None
         elif tag == "button":
             self._in_button = False
+
+
+def confirmation(page: str) -> tuple[str, dict[str, str]]:
+    """Return the action and the fields with which a page that asks is answered."""
+    forms = [form for form in Forms(page).by_button.values() if "confirmed" in form[1]]
+    assert len(forms) == 1, page
+    return forms[0]

@@ -61,7 +61,7 @@ async def test_the_stored_source_tracks_comments_and_rollbacks_and_is_hidden_fro
     assert "Store the file" in await site.deploy(commented)
     assert (await editor(site), len(site.daemon.cluster.store.stack_revisions)) == (commented, 1)
     await site.deploy(commented.replace("web:1", "web:2"))
-    await site.post("/stacks/shop/rollback", revision="1")
+    await site.confirm(await site.post("/stacks/shop/rollback", revision="1"))
     await site.until(lambda: len(site.daemon.cluster.store.stack_revisions) == 3)
     assert await editor(site) == commented
     await site.post("/services/shop_db/scale", replicas="2")
@@ -89,8 +89,7 @@ async def test_nothing_is_replaced_or_removed_without_a_confirmation(site: Site)
     assert " checked" not in await site.get("/stacks/shop/edit")
     assert "read the plan first" in await site.post("/deploy", name="shop", text=SHOP.replace("web:1", "web:2"))
     assert "exists already" in await site.post("/plan", name="shop", text=SHOP, new="1")
-    assert "This removes shop_db." in await site.get("/stacks/shop")
-    assert "lacks shop_db, which was not confirmed" in await site.post("/stacks/shop/rollback", revision="1")
+    assert "remove service</span> shop_db" in await site.post("/stacks/shop/rollback", revision="1")
     page = await site.post("/plan", name="shop", text=WITHOUT_DB, prune="1")
     plan = re.findall(r'name="plan" value="(\w+)"', page)[0]
     assert "confirm what the plan removes" in await site.post(

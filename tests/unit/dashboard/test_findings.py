@@ -93,6 +93,12 @@ class Clients:
     async def page(self, path: str, **fields: str) -> str:
         return html.unescape(await self.site.post(path, **fields))
 
+    async def asked(self, path: str, **fields: str) -> str:
+        """Return the page that asks before an action, and confirm it."""
+        question = await self.site.post(path, **fields)
+        await self.site.confirm(question)
+        return html.unescape(question)
+
     async def editor(self, text: str) -> list[str]:
         (plan,) = re.findall(r'name="plan" value="(\w+)"', await self.page("/plan", name="shop", text=text))
         await self.page("/deploy", name="shop", text=text, plan=plan)
@@ -176,14 +182,14 @@ async def test_every_way_shows_the_same_finding(clients: Clients, before, after,
         ),
         "editor": lambda: clients.editor(after),
         "rollback": lambda: clients.cli(f"service rollback -d --to {clients.previous_revision} shop_db"),
-        "dashboard rollback": lambda: clients.page("/services/shop_db/rollback", revision=clients.previous_revision),
+        "dashboard rollback": lambda: clients.asked("/services/shop_db/rollback", revision=clients.previous_revision),
     }
     # Docker's clients cannot remove the fields that only flota has.
     if "x-flota" not in before:
         ways["Docker"] = lambda: clients.docker_update(*stack.services)
     if flags.startswith("--replicas"):
         ways["scale"] = lambda: clients.cli("service scale -d shop_db=4")
-        ways["dashboard scale"] = lambda: clients.page("/services/shop_db/scale", replicas="4")
+        ways["dashboard scale"] = lambda: clients.asked("/services/shop_db/scale", replicas="4")
     for name, way in ways.items():
         shown = await way()
         assert "".join(shown).count(plain) == 1, (name, shown)
@@ -211,7 +217,7 @@ async def test_every_way_to_drain_names_the_data_that_stays(clients: Clients) ->
         spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
 
     for way in (
-        lambda: clients.page(path, availability="drain", confirmed="yes"),
+        lambda: clients.asked(path, availability="drain"),
         lambda: clients.cli(command),
         lambda: clients.python(nodes.change, node, drain),
     ):
@@ -230,7 +236,7 @@ async def test_every_way_to_remove_a_service_says_that_its_backups_end(clients: 
     for way in (
         lambda: clients.cli("service rm shop_db"),
         lambda: clients.python(services.remove, "shop_db"),
-        lambda: clients.page("/services/shop_db/remove", name="shop_db"),
+        lambda: clients.asked("/services/shop_db/remove", name="shop_db"),
         lambda: clients.cli("stack rm shop"),
         lambda: clients.deploy(file("").replace("  db:", "  web:"), "--prune"),
     ):

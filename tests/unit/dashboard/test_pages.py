@@ -118,7 +118,7 @@ async def test_a_stack_is_planned_deployed_rolled_back_and_removed(site: Site) -
     plan = re.findall(r'name="plan" value="(\w+)"', page)[0]
     await site.post("/deploy", name="shop", text=SHOP.replace("replicas: 2", "replicas: 1"), plan=plan)
     await site.until(lambda: site.running("shop_web") == 1)
-    assert "goes back to revision 1" in await site.post("/stacks/shop/rollback", revision="1")
+    assert "goes back to revision 1" in await site.confirm(await site.post("/stacks/shop/rollback", revision="1"))
     await site.until(lambda: site.running("shop_web") == 2)
     assert "type shop to remove it" in await site.post("/stacks/shop/remove", name="sho")
     await site.post("/stacks/shop/remove", name="shop")
@@ -175,7 +175,7 @@ async def test_a_stack_from_the_editor_cannot_read_local_files_or_variables(site
 
 
 async def test_nodes_are_drained_labelled_promoted_and_added(site: Site) -> None:
-    assert "w1 is drained" in await site.press("/nodes/w1", "Drain")
+    assert "w1 is drained" in await site.confirm(await site.press("/nodes/w1", "Drain"))
     assert site.daemon.cluster.node("w1").spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
     assert "Nothing runs here" in await site.get("/nodes/w1")
     await site.press("/nodes/w1", "Activate")
@@ -183,7 +183,7 @@ async def test_nodes_are_drained_labelled_promoted_and_added(site: Site) -> None
     await site.press("/nodes/w1", "Add", label="zone=a")
     assert site.daemon.cluster.node("w1").spec.annotations.labels["zone"] == "a"
     assert "KEY" in await site.post("/nodes/w1/label", label="=")
-    await site.press("/nodes/w1", "Promote to manager")
+    await site.confirm(await site.press("/nodes/w1", "Promote to manager"))
     assert site.daemon.cluster.node("w1").spec.desired_role == NodeRole.NODE_ROLE_MANAGER
     action, fields = Forms(await site.get("/nodes/m1")).by_button["Demote to worker"]
     assert (action.endswith("/role"), fields["role"]) == (True, "worker")

@@ -131,7 +131,9 @@ async def test_the_buttons_of_real_problems_resolve_them_in_any_wording(site: Si
     await site.until(lambda: site.running("web") == 1)
 
     await change(session, "web", lambda spec: setattr(spec.task.container, "image", "crash"))
-    await site.press("/", "Roll back")
+    question = await site.press("/", "Roll back")
+    assert "<del>crash</del><ins>web:1</ins>" in question
+    await site.confirm(question)
     assert service().spec.task.container.image == "web:1"
 
     await change(session, "web", lambda spec: setattr(spec.task.container, "image", "web:2"))
@@ -139,7 +141,7 @@ async def test_the_buttons_of_real_problems_resolve_them_in_any_wording(site: Si
     await site.press("/services/web", "Resume the update")
     assert not is_paused(service())
 
-    assert "w1 and w2 become managers" in await site.press("/", "Promote w1 and w2")
+    assert "w1 and w2 become managers" in await site.confirm(await site.press("/", "Promote w1 and w2"))
     assert {node.spec.desired_role for node in site.daemon.cluster.store.nodes} == {NodeRole.NODE_ROLE_MANAGER}
 
 
