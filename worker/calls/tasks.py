@@ -207,9 +207,8 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         wanted = {self.named(one).id for one in request.tasks}
         interval = request.interval.ToNanoseconds() / 1e9 if request.HasField("interval") else _INTERVAL
         while True:
-            names = {task.id: task_name(task) for task, status in self._known() if runs(status)}
-            if wanted:
-                names = {id: name for id, name in names.items() if id in wanted}
+            known = (one for one in self._known() if not wanted or one[0].id in wanted)
+            names = {task.id: task_name(task) for task, status in known if runs(status)}
             figures = await self._runtime.usage(list(names))
             for task_id, one in figures.items():
                 one.node_id, one.name = self._node_id(), names[task_id]

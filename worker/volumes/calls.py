@@ -41,7 +41,7 @@ class VolumeCalls(EventSource):
 
     async def CreateVolume(self, request: CreateVolumeRequest, context: Any) -> CreateVolumeResponse:
         """Raises InvalidArgument, Internal."""
-        before = {volume.name for volume in await asyncio.to_thread(self.volumes.all)}
+        existed = await asyncio.to_thread(self.volumes.all, {request.name})
         try:
             accept = partial(self.volumes.accept, only_if_changed=request.only_if_changed)
             create = accept if request.accept else self.volumes.create
@@ -50,7 +50,7 @@ class VolumeCalls(EventSource):
             raise InvalidArgument(str(error)) from None
         except OSError as error:
             raise Internal(f"the volume could not be made: {error}") from None
-        if volume.name not in before:
+        if not existed:
             self.record_event("volume", "create", volume.name, driver="local")
         return CreateVolumeResponse(volume=self._shown(volume))
 
@@ -108,9 +108,7 @@ class VolumeCalls(EventSource):
 
     def _wanted(self, request: ListVolumesRequest) -> list[types.Volume]:
         result = []
-        for volume in self.volumes.all():
-            if request.names and volume.name not in request.names:
-                continue
+        for volume in self.volumes.all(set(request.names)):
             shown = self._shown(volume)
             shown.task_ids.extend(sorted(self.volumes.users(volume.name)))
             shown.size_bytes = self._size(volume, without_holes=request.without_holes) if request.sizes else _UNKNOWN

@@ -18,7 +18,7 @@ import errno
 import os
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
@@ -335,10 +335,10 @@ class Volumes:
         """The directory that containers see."""
         return self.directory / name / "_data"
 
-    def all(self) -> list[Volume]:
-        """Return all volumes, sorted by name, with a BrokenVolume for each one that cannot be read."""
+    def all(self, only: Collection[str] = ()) -> list[Volume]:
+        """Return all volumes, or `only` those with these names, sorted by name. An unreadable one is a BrokenVolume."""
         names = sorted(os.listdir(self.directory)) if is_dir(self.directory) else []
-        return [volume for name in names if (volume := self.get(name))]
+        return [volume for name in names if (not only or name in only) and (volume := self.get(name))]
 
     def directory_changed(self) -> bool:
         """Whether volumes may have changed since the last call, also by an operator's mount(8) or mv(1)."""

@@ -11,7 +11,7 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.session import Session, reads, with_session
+from flota.cli.session import Session, reads
 from flota.client.names import suggestion_from
 
 _FILTERS = ("id", "label", "mode", "name")
@@ -23,24 +23,25 @@ _MORE = {key: key.upper() for key in ("Commit", "State", "Looked", "Note")}
 @row_filter_option("name", "state")
 @format_option
 @quiet_option("Print only names.")
-@with_session
+@reads
 async def ls(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the stacks that have services or follow a repository."""
     from flota.cli.output.tables import Column, print_rows
     from flota.client.formatting import natural
     from flota.client.stacks.git_sync import followed, shown
     from flota.client.stacks.inventory import of_stack
-    from flota.client.stacks.releases import release_of
     from flota.specs import stack_releases
     from flota.stacks.translation.names import NAMESPACE
     from flota.v1.control_pb2 import ListServicesRequest
+    from flota.v1.stack_pb2 import GetStackRequest
 
     answer = await session.control.ListServices(ListServicesRequest(filters=of_stack("")))
     counts = Counter(service.spec.annotations.labels[NAMESPACE] for service in answer.services)
     columns, from_git = [Column("Name", "NAME"), Column("Services", "SERVICES")], await followed(session)
     rows = [{"Name": name, "Services": str(counts[name])} for name in sorted({*counts, *from_git}, key=natural)]
     by_hand = [name for name in counts if name not in from_git]
-    releases = zip(by_hand, await session.gather(*(release_of(session, name) for name in by_hand)), strict=True)
+    stacks = await session.gather(*(session.control.GetStack(GetStackRequest(name=name)) for name in by_hand))
+    releases = zip(by_hand, (stack.release for stack in stacks), strict=True)
     notes = {name: dict(zip(("State", "Note"), stack_releases.shown(one), strict=True)) for name, one in releases}
     rows = [row | shown(from_git.get(row["Name"])) | notes.get(row["Name"], {}) for row in rows]
     if from_git or any(one["State"] for one in notes.values()):

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.formatting import since
 from flota.client.lines import multiline
-from flota.client.reconnect import until_answered
 from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
 from flota.specs.fixes import as_lines
@@ -73,6 +71,11 @@ def _indented(status: FollowStatus) -> list[str]:
 
 async def until_polled(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
     """Wait for the requested poll and any deploy that it starts. Raises NotConverged, Missing, Unavailable."""
+    # Imported here, because `stack ls` needs neither, and they take longer to import than it runs.
+    import asyncio
+
+    from flota.client.reconnect import until_answered
+
     reported_run = awaited = ""
     warned: set[str] = set()
 

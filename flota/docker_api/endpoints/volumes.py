@@ -25,8 +25,8 @@ from flota.v1.types_pb2 import Driver, Volume
 _ANONYMOUS_ONLY = (1, 42)
 
 
-async def _all(call: Call) -> list[Volume]:
-    volumes = list((await call.backend.agent.ListVolumes(ListVolumesRequest())).volumes)
+async def _all(call: Call, *only: str) -> list[Volume]:
+    volumes = list((await call.backend.agent.ListVolumes(ListVolumesRequest(names=only))).volumes)
     await call.backend.hide_passwords(volume.options for volume in volumes)
     return volumes
 
@@ -40,9 +40,8 @@ async def ls(call: Call) -> web.StreamResponse:
 
 async def inspect(call: Call) -> web.StreamResponse:
     """One volume."""
-    for volume in await _all(call):
-        if volume.name == call.name():
-            return answer(shapes.shown(volume))
+    for volume in await _all(call, call.name()):
+        return answer(shapes.shown(volume))
     raise NotFound(f"get {call.name()}: no such volume")
 
 

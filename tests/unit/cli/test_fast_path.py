@@ -46,6 +46,7 @@ def test_read_commands_import_neither_grpc_nor_asyncio(filled: Daemon) -> None:
     commands += [
         "node ps",
         "node inspect m1",
+        "stack ls",
         "stack ps shop",
         "stack services shop",
         "network ls",

@@ -568,3 +568,18 @@ async def test_a_containers_directory_becomes_an_anonymous_volume(calls, tmp_pat
     (directory := tmp_path / "files").mkdir()
     put(directory)
     assert os.listdir(calls.volumes.mountpoint((await calls.volumes.adopt(directory)).name)) == ["file"]
+
+
+async def test_a_listing_by_name_has_only_those_volumes_and_takes_no_path(calls: VolumeCalls) -> None:
+    for name in ("data", "other"):
+        await create(calls, name)
+    request = ListVolumesRequest(names=["data", "missing", "../volumes/other"])
+    assert [one.name for one in (await calls.ListVolumes(request, NO_CONTEXT)).volumes] == ["data"]
+    assert list(await listed(calls)) == ["data", "other"]
+
+
+async def test_only_a_new_volume_has_an_event_of_its_creation(calls: VolumeCalls, monkeypatch) -> None:
+    created = []
+    monkeypatch.setattr(calls, "record_event", lambda kind, action, name, **_: created.append(name))
+    names = [(await create(calls, name)).name for name in ("data", "data", "other", "")]
+    assert created == ["data", "other", names[-1]]
