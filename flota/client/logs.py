@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
+from itertools import repeat
 
 from flota.base.wall_time import wall_time_ns
 from flota.client.errors import status_of
@@ -14,8 +15,16 @@ from flota.client.session import Session
 from flota.model.plain_text import plain
 from flota.rpc.resuming import resumed
 from flota.specs.log_cursor import LogCursor
+from flota.specs.log_lines import Line, data_of, message_of
 from flota.specs.ownership import STACK
-from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, SubscribeLogsMessage, SubscribeLogsRequest
+from flota.v1.logs_pb2 import (
+    LogMessage,
+    LogOptions,
+    LogProgress,
+    LogSelector,
+    SubscribeLogsMessage,
+    SubscribeLogsRequest,
+)
 from flota.v1.objects_pb2 import Service
 
 # An incomplete line is emitted once it reaches this length.
@@ -25,37 +34,61 @@ _LAST_LINES_WITHIN = 5.0
 _MAX_SHOWN = 500
 
 
-class LineSink(ABC):
-    """Reassembles log lines per task and stream, and passes complete lines to a subclass."""
+class BatchSink(ABC):
+    """Reassembles log lines per task and stream, and passes batches of complete lines to a subclass."""
 
     def __init__(self) -> None:
-        self._parts: dict[tuple[str, int], tuple[LogMessage, bytes]] = {}
+        self._parts: dict[tuple[str, int], Line] = {}
 
     @abstractmethod
-    async def show_line(self, message: LogMessage, data: bytes) -> None:
-        """Handle a complete line. `message` is its first part."""
+    async def show_lines(self, lines: Sequence[Line]) -> None:
+        """Handle complete lines and previews. A line has the time of its first part."""
 
     def warn(self, text: str) -> None:  # noqa: B027 - optional
         """Handle a warning from the managers, such as one about an unreachable node."""
 
+    def show_progress(self, progress: LogProgress) -> None:  # noqa: B027 - optional
+        """Handle a new state of a followed log."""
+
     def flush(self) -> None:  # noqa: B027 - optional
         """Called after each batch of lines."""
 
-    async def write(self, message: LogMessage) -> None:
-        """Emit a message, or buffer it if its line is incomplete."""
-        key = (message.context.task_id, message.stream)
-        first, before = self._parts.pop(key, (message, b""))
-        data = before + message.data
-        if not data.endswith(b"\n") and len(data) < _MAX_LINE:
-            self._parts[key] = first, data
-            return
-        await self.show_line(first, data)
+    async def write(self, lines: Sequence[Line]) -> None:
+        """Emit lines, and buffer those that are incomplete."""
+        if self._parts or not all(map(bytes.endswith, map(data_of, lines), repeat(b"\n"))):
+            lines = list(filter(None, map(self._joined, lines)))
+        await self.show_lines(lines)
+
+    def _joined(self, line: Line) -> Line | None:
+        source, time, ordinal, data = line
+        key = (source.task_id, source.stream)
+        if key in self._parts:
+            _, time, ordinal, before = self._parts[key]
+            data = before + data
+        if not source.preview:
+            if not data.endswith(b"\n") and len(data) < _MAX_LINE:
+                self._parts[key] = source, time, ordinal, data
+                return None
+            self._parts.pop(key, None)
+        return source, time, ordinal, data
 
     async def finish(self) -> None:
         """Emit the incomplete lines that are still buffered."""
-        for message, data in self._parts.values():
-            await self.show_line(message, data)
+        await self.show_lines(list(self._parts.values()))
         self._parts.clear()
+
+
+class LineSink(BatchSink):
+    """Reassembles log lines per task and stream, and passes each complete line to a subclass."""
+
+    @abstractmethod
+    async def show_line(self, message: LogMessage, data: bytes) -> None:
+        """Handle a complete line. `message` has the time of its first part."""
+
+    async def show_lines(self, lines: Sequence[Line]) -> None:
+        """Call `show_line` for each line."""
+        for line in lines:
+            await self.show_line(message_of(line), data_of(line))
 
 
 def select_by_name(name: str, services: Iterable[Service]) -> LogSelector:
@@ -72,7 +105,7 @@ async def follow(
     session: Session,
     selector: LogSelector,
     options: LogOptions,
-    writer: LineSink,
+    writer: BatchSink,
     reselect: Callable[[], Awaitable[bool]] | None = None,
 ) -> None:
     """Write the existing lines to `writer` and, with options.follow, new ones until the stream ends.
@@ -84,7 +117,7 @@ async def follow(
 
     async def subscribe() -> AsyncIterator[SubscribeLogsMessage]:
         if reselect is None or await reselect():
-            request = SubscribeLogsRequest(selector=selector, options=cursor.options())
+            request = SubscribeLogsRequest(selector=selector, options=cursor.options(), blocks=True)
             try:
                 async for answer in session.logs.SubscribeLogs(request):
                     yield answer
@@ -101,8 +134,9 @@ async def follow(
             async for answer in answers:
                 for warning in answer.warnings:
                     writer.warn(warning)
-                for message in cursor.new_lines(answer):
-                    await writer.write(message)
+                await writer.write(cursor.new_lines(answer))
+                if answer.HasField("progress"):
+                    writer.show_progress(answer.progress)
                 writer.flush()
     finally:
         await writer.finish()

@@ -1,6 +1,6 @@
 """Keeps the lines of several tasks apart in one stream of bytes, and completes previewed lines. Pure."""
 
-from flota.v1.logs_pb2 import LogMessage
+from flota.specs.log_lines import Source
 
 
 class LineBreaks:
@@ -10,12 +10,12 @@ class LineBreaks:
         # The task whose unfinished line is the last output of each stream.
         self._unfinished: dict[int, str] = {}
 
-    def before(self, message: LogMessage) -> bytes:
-        """Return the bytes to write before the message."""
-        task_id = message.context.task_id
-        previous = self._unfinished.pop(message.stream, task_id)
-        if message.unfinished:
-            self._unfinished[message.stream] = task_id
+    def before(self, source: Source) -> bytes:
+        """Return the bytes to write before a line of the source."""
+        task_id = source.task_id
+        previous = self._unfinished.pop(source.stream, task_id)
+        if source.unfinished:
+            self._unfinished[source.stream] = task_id
         return b"" if previous == task_id else b"\n"
 
 
@@ -26,12 +26,12 @@ class Previews:
         # The task and text of the preview that is the last output of each stream.
         self._shown: dict[int, tuple[str, bytes]] = {}
 
-    def remainder(self, message: LogMessage, text: bytes) -> bytes:
-        """Return the bytes to write for a message whose formatted line is `text`."""
-        task_id = message.context.task_id
-        previous, shown = self._shown.pop(message.stream, (task_id, b""))
-        if message.preview:
-            self._shown[message.stream] = task_id, text
+    def remainder(self, source: Source, text: bytes) -> bytes:
+        """Return the bytes to write for a line of the source, which is formatted as `text`."""
+        task_id = source.task_id
+        previous, shown = self._shown.pop(source.stream, (task_id, b""))
+        if source.preview:
+            self._shown[source.stream] = task_id, text
         if previous == task_id and text.startswith(shown):
             return text.removeprefix(shown)
         return b"\n" + text

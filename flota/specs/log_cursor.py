@@ -7,9 +7,11 @@ The timestamp is not compared with other timestamps, because a node's clock may 
 import copy
 from collections import Counter
 from collections.abc import Iterable
+from itertools import count
 from typing import NamedTuple
 
-from flota.v1.logs_pb2 import LogMessage, LogOptions, LogPosition, SubscribeLogsMessage
+from flota.specs.log_lines import Line, source_of, time_of, unpack
+from flota.v1.logs_pb2 import LogOptions, LogPosition, SubscribeLogsMessage
 
 # The maximum number of tracked tasks. Beyond that, the least recently active task resumes by time instead.
 MAX_POSITIONS = 10_000
@@ -22,13 +24,13 @@ class Position(NamedTuple):
     ordinal: int
 
 
-def position_of(line: LogMessage | LogPosition) -> Position:
+def position_of(position: LogPosition) -> Position:
     """Where the line is in its task's log."""
-    return Position(line.timestamp.ToNanoseconds(), line.ordinal)
+    return Position(position.timestamp.ToNanoseconds(), position.ordinal)
 
 
 class LogCursor:
-    """Call `options` to open each stream, `advance` for each line, and `start_at` for each start position."""
+    """Call `options` to open each stream, `advance` for its lines, and `start_at` for each start position."""
 
     def __init__(self, options: LogOptions, began: int, positions: Iterable[LogPosition] = ()) -> None:
         """`began` is the time of the request, in Unix nanoseconds."""
@@ -44,27 +46,36 @@ class LogCursor:
         self._is_fixed_tail = options.HasField("tail") and not options.follow
         self._tail_lines = Counter[tuple[str, str]]()
 
-    def new_lines(self, answer: SubscribeLogsMessage) -> list[LogMessage]:
+    def new_lines(self, answer: SubscribeLogsMessage) -> list[Line]:
         """Record the positions in a message from the leader, and return the lines to show."""
         for start in answer.starts:
             self.start_at(start)
-        return [message for message in answer.messages if self.advance(message)]
+        return self.advance(unpack(answer))
 
-    def advance(self, message: LogMessage) -> bool:
-        """Record a line. Return False if it lies beyond the requested tail."""
-        context, position = message.context, position_of(message)
-        key = (context.node_id, context.task_id)
+    def advance(self, lines: list[Line]) -> list[Line]:
+        """Record lines, and return those that do not lie beyond the requested tail."""
         if self._is_fixed_tail and not (self._requested.search.before or self._requested.search.after):
-            # A resumed log continues to its current end, which may lie beyond the tail.
-            if context.resumed and self._tail_lines[key] >= self._requested.tail:
-                return False
-            self._tail_lines[key] += message.data.endswith(b"\n")
-        self._since, self._is_past_tail = min(self._since, position.time), True
-        self._positions.pop(key, None)
-        self._positions[key] = position
-        if len(self._positions) > MAX_POSITIONS:
-            forgotten = self._positions.pop(next(iter(self._positions)))
-            self._forgotten_until = max(self._forgotten_until, forgotten.time + 1)
+            lines = list(filter(self._count_in_tail, lines))
+        if lines:
+            self._since, self._is_past_tail = min(self._since, min(map(time_of, lines))), True
+        last_of_each_source = dict(zip(map(source_of, lines), count()))
+        for index in sorted(last_of_each_source.values()):
+            source, time, ordinal, _ = lines[index]
+            key = (source.node_id, source.task_id)
+            self._positions.pop(key, None)
+            self._positions[key] = Position(time, ordinal)
+            if len(self._positions) > MAX_POSITIONS:
+                forgotten = self._positions.pop(next(iter(self._positions)))
+                self._forgotten_until = max(self._forgotten_until, forgotten.time + 1)
+        return lines
+
+    def _count_in_tail(self, line: Line) -> bool:
+        source, _, _, data = line
+        key = (source.node_id, source.task_id)
+        # A resumed log continues to its current end, which may lie beyond the tail.
+        if source.resumed and self._tail_lines[key] >= self._requested.tail:
+            return False
+        self._tail_lines[key] += data.endswith(b"\n")
         return True
 
     def start_at(self, start: LogPosition) -> bool:

@@ -11,13 +11,13 @@ node is skipped with a warning. With follow, it causes only a warning, and resum
 
 import asyncio
 import copy
-import heapq
 import math
 from bisect import bisect_right
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import accumulate, islice
 from operator import itemgetter
 
 from flota.base.deadlines import RECONNECT_ROUND_TRIPS
@@ -27,7 +27,8 @@ from flota.manager.logbroker.missing_nodes import MissingNodes
 from flota.manager.logbroker.selection import Selection
 from flota.rpc.errors import FlotaError, NotFound
 from flota.specs.log_cursor import MAX_POSITIONS, LogCursor
-from flota.v1.logs_pb2 import LogMessage, LogPosition, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
+from flota.specs.log_lines import Line, data_of, pack, parts, time_of
+from flota.v1.logs_pb2 import LogPosition, LogProgress, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 
 # Approximate limits in bytes. MAX_WAITING applies to one node's buffer, _MAX_TOGETHER to all buffers of a subscriber,
 # and MAX_MESSAGE to one message to the subscriber. A worker's message is never split, so each node can buffer one
@@ -35,14 +36,20 @@ from flota.v1.logs_pb2 import LogMessage, LogPosition, SubscribeLogsMessage, Sub
 MAX_WAITING = 1 << 20
 _MAX_TOGETHER = 16 << 20
 MAX_MESSAGE = 256 << 10
-# The limit on lines per message. Even a short line costs microseconds on the loop that sends Raft's heartbeats.
+# The approximate bytes that a buffered line takes beside its data.
+_LINE_OVERHEAD = 100
+# The limit on positions or LogMessages per message. Each costs microseconds on the loop that sends Raft's heartbeats.
 _MAX_LINES = 1000
+# For the same reason, one step of the merge takes about this many lines, and at least _MIN_SHARE of each node.
+_MERGE_STEP, _MIN_SHARE = 8000, 100
 # Seconds to wait for a node's remaining lines after the selected tasks have ended.
 _LAST_LINES = 3.0
 # Seconds for which `logs --follow` waits for the earlier lines of an unreachable node.
 _ORDER = 1.0
 # The limit on buffered warnings, in addition to one per node.
 _MAX_NOTES = 100
+# The limit on one node's warnings in LogProgress.
+_MAX_STANDING = 10
 # The maximum size in bytes of a LogPosition, which has only two ids and a timestamp.
 _MAX_POSITION_SIZE = 256
 # Added to a timeout, so that the awaited time has really passed.
@@ -70,17 +77,32 @@ class _NodePart:
     publisher: object = None
     # Whether the node has sent all lines that predate the request, or is no longer waited for.
     caught_up: bool = False
+    # Whether the node itself has reported that.
+    has_reported_caught_up: bool = False
+    # The warnings that the subscriber has got since the node last returned.
+    warnings: list[str] = field(default_factory=list)
     # The buffered lines, each with a sort time that never decreases, even if the node's clock does.
-    waiting: deque[tuple[int, LogMessage]] = field(default_factory=deque)
+    waiting: list[tuple[int, Line]] = field(default_factory=list)
     size: int = 0
     order: int = 0
 
-    def take(self, count: int) -> Iterator[tuple[int, LogMessage]]:
-        """Yield the first `count` lines, removing each from the buffer only when it is consumed."""
-        for _ in range(count):
-            line = self.waiting.popleft()
-            self.size -= line[1].ByteSize()
-            yield line
+    def add(self, lines: list[Line]) -> None:
+        """Buffer lines."""
+        if lines:
+            orders = accumulate(map(time_of, lines), max, initial=self.order)
+            self.waiting += zip(islice(orders, 1, None), lines, strict=True)
+            self.order = self.waiting[-1][0]
+            self.size += _size_of(lines)
+
+    def take(self, count: int) -> list[tuple[int, Line]]:
+        """Remove and return the first `count` lines."""
+        taken, self.waiting = self.waiting[:count], self.waiting[count:]
+        self.size -= _size_of(list(map(itemgetter(1), taken)))
+        return taken
+
+
+def _size_of(lines: list[Line]) -> int:
+    return sum(map(len, map(data_of, lines))) + _LINE_OVERHEAD * len(lines)
 
 
 class Subscription:
@@ -109,9 +131,10 @@ class Subscription:
         self._warnings: list[str] = []
         self._missing = MissingNodes()
         self._starts: list[LogPosition] = []
-        # A lazy merge of the lines that are ready to send, and their number.
-        self._merged: Iterator[tuple[int, LogMessage]] = iter(())
-        self._ready = 0
+        # The merged lines of the next messages.
+        self._ready = deque[Sequence[Line]]()
+        # The last progress that the subscriber has got.
+        self._progress = LogProgress()
         self._putting = asyncio.Lock()
         self._until = request.options.until.ToNanoseconds() if request.options.HasField("until") else None
         self._ended = False
@@ -144,11 +167,18 @@ class Subscription:
     def question(self, node_id: str) -> SubscriptionMessage:
         """Return the request for a connected node: all its lines, or only those after the last that it sent."""
         asked = self._nodes[node_id]
-        asked.part, asked.warned, asked.publisher, asked.at = Part.OPEN, False, None, self._time()
-        self._missing.discard(node_id)
+        asked.part, asked.publisher, asked.at = Part.OPEN, None, self._time()
+        self.returned(node_id)
         options = asked.cursor.options()
         options.follow = options.follow and not self.selection.sole_name
-        return SubscriptionMessage(id=self.id, selector=self._request.selector, options=options)
+        return SubscriptionMessage(id=self.id, selector=self._request.selector, options=options, blocks=True)
+
+    def returned(self, node_id: str) -> None:
+        """End the warnings about a node, because it is reachable again."""
+        asked = self._nodes[node_id]
+        asked.warned, asked.warnings = False, []
+        self._missing.discard(node_id)
+        self._changed.set()
 
     def warn(self, node_id: str, why: str, *, is_gone: bool = False) -> None:
         """Warn that a node's lines are missing, once until it reconnects. Without follow, the node is skipped.
@@ -170,8 +200,11 @@ class Subscription:
 
     def note(self, node_id: str, text: str) -> None:
         """Warn the subscriber about a node, without skipping the node."""
+        warning, standing = f"node {self._name_of(node_id)} {text}", self._nodes[node_id].warnings
+        # The newest are kept, because the last may be that the node is missing.
+        standing[:] = [*standing, warning][-_MAX_STANDING:]
         if len(self._warnings) < len(self._nodes) + _MAX_NOTES:
-            self._warnings.append(f"node {self._name_of(node_id)} {text}")
+            self._warnings.append(warning)
             self._changed.set()
 
     def found_logs(self) -> None:
@@ -203,9 +236,7 @@ class Subscription:
         """Register the RPC that delivers the node's lines. Lines from any earlier RPC are ignored from now on."""
         self._nodes[node_id].publisher = publisher
 
-    async def put(
-        self, node_id: str, publisher: object, messages: Iterable[LogMessage], *, caught_up: bool = False
-    ) -> None:
+    async def put(self, node_id: str, publisher: object, lines: list[Line], *, caught_up: bool = False) -> None:
         """Buffer a node's lines, which are in time order until it has `caught_up`. Waits while the buffer is full."""
         asked = self._nodes[node_id]
         while asked.size >= min(MAX_WAITING, _MAX_TOGETHER // len(self._nodes)) and not self._ended:
@@ -218,10 +249,8 @@ class Subscription:
             await asyncio.sleep(0)
         if self._ended or asked.publisher is not publisher:
             return
-        for message in filter(asked.cursor.advance, messages):
-            asked.order = max(asked.order, message.timestamp.ToNanoseconds())
-            asked.waiting.append((asked.order, message))
-            asked.size += message.ByteSize()
+        asked.add(asked.cursor.advance(lines))
+        asked.has_reported_caught_up |= caught_up
         asked.caught_up = asked.caught_up or caught_up
         self._changed.set()
 
@@ -269,8 +298,8 @@ class Subscription:
                 self.leave()
             self._merge()
             missing = self._missing.take_due(self._time() if self._follows else math.inf)
-            if self._ready or self._warnings or self._starts or missing:
-                message = self._next()
+            message = self._next()
+            if message.ListFields() or missing:
                 message.missing_nodes.extend(missing)
                 yield message
             elif self._ended or self._is_over():
@@ -292,14 +321,22 @@ class Subscription:
         waited_for = [asked for asked in self._nodes.values() if self._holds_up(asked)]
         if any(not asked.waiting for asked in waited_for):
             return
-        horizon = min((asked.waiting[-1][0] for asked in waited_for), default=None)
-        parts = []
-        for asked in self._nodes.values():
-            count = len(asked.waiting) if horizon is None else bisect_right(asked.waiting, horizon, key=itemgetter(0))
-            if count:
-                self._ready += count
-                parts.append(asked.take(count))
-        self._merged = heapq.merge(*parts, key=itemgetter(0))
+        holding = [asked for asked in self._nodes.values() if asked.waiting]
+        if not holding:
+            return
+        share = max(_MIN_SHARE, _MERGE_STEP // len(holding))
+        limits = [asked.waiting[-1][0] for asked in waited_for]
+        limits += [asked.waiting[share - 1][0] for asked in holding if len(asked.waiting) > share]
+        horizon = min(limits, default=math.inf)
+        timed: list[tuple[int, Line]] = []
+        for asked in holding:
+            timed += asked.take(min(share, bisect_right(asked.waiting, horizon, key=itemgetter(0))))
+        timed.sort(key=itemgetter(0))
+        lines, as_block = list(map(itemgetter(1), timed)), self._request.blocks
+        most = _MERGE_STEP if as_block else _MAX_LINES
+        for begin in range(0, len(lines), most):
+            self._ready += parts(lines[begin : begin + most], MAX_MESSAGE, as_block=as_block)
+        self._room.set()
 
     def _holds_up(self, asked: _NodePart) -> bool:
         """Whether the node may still send lines that precede other nodes' buffered lines."""
@@ -312,17 +349,21 @@ class Subscription:
         message = SubscribeLogsMessage(warnings=self._warnings, starts=self._starts[:_MAX_LINES])
         del self._starts[:_MAX_LINES]
         self._warnings = []
-        size = 0
-        for _ in range(min(self._ready, _MAX_LINES)):
-            _, line = next(self._merged)
-            self._ready -= 1
-            size += len(line.data)
-            message.messages.append(line)
-            if size >= MAX_MESSAGE:
-                break
-        self._room.set()
-        LINES.inc(len(message.messages))
+        if self._ready:
+            lines = self._ready.popleft()
+            pack(lines, message, as_block=self._request.blocks)
+            LINES.inc(len(lines))
+        if self._request.blocks and self._follows and (progress := self._current_progress()) != self._progress:
+            self._progress = progress
+            message.progress.CopyFrom(progress)
         return message
+
+    def _current_progress(self) -> LogProgress:
+        nodes = self._nodes.values()
+        is_read = (asked.has_reported_caught_up or asked.warned or asked.part is Part.DONE for asked in nodes)
+        is_sent = not self._ready and not any(asked.waiting for asked in nodes)
+        caught_up = self._progress.caught_up or (is_sent and all(is_read))
+        return LogProgress(caught_up=caught_up, warnings=[warning for asked in nodes for warning in asked.warnings])
 
     async def _wait(self) -> None:
         """Wait for new lines. Warn about nodes that stay unreachable, or stop waiting for them."""

@@ -1,7 +1,8 @@
 """The log subscribers and connected workers of one term of leadership."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator
+from itertools import chain
 
 from flota.manager.logbroker.metrics import LISTENERS, SUBSCRIPTIONS
 from flota.manager.logbroker.selection import check
@@ -10,15 +11,22 @@ from flota.manager.store import Event, Store, WatchClosed
 from flota.model.ids import new_id
 from flota.model.plain_text import plain
 from flota.model.task_states import is_terminal
-from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied
+from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, PermissionDenied
+from flota.specs.log_lines import Line, source_of, sources_of, unpack
 from flota.specs.node_names import node_name
-from flota.v1.logs_pb2 import LogMessage, PublishLogsMessage, SubscribeLogsRequest, SubscriptionMessage
+from flota.v1.logs_pb2 import PublishLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # A worker's warning is truncated to this many characters.
 _MAX_WARNING = 500
+# The maximum size in bytes of a line's context, which a subscriber may get once for each line.
+_MAX_CONTEXT = 1000
+
+
+def _was_down(old: object) -> bool:
+    return isinstance(old, Node) and old.status.state == NodeState.NODE_STATE_DOWN
 
 
 class Listener:
@@ -148,7 +156,10 @@ class Term:
             LISTENERS.set(len(self._listeners))
 
     async def publish(self, node_id: str, requests: AsyncIterator[PublishLogsMessage]) -> None:
-        """Receive a worker's lines. Raises PermissionDenied for a subscription it was not sent, and `end`'s error."""
+        """Receive a worker's lines.
+
+        Raises PermissionDenied for a subscription it was not sent, InvalidArgument, and `end`'s error.
+        """
         this_call = object()
         brings: set[Subscription] = set()
         try:
@@ -168,7 +179,7 @@ class Term:
                 for warning in request.warnings:
                     subscription.note(node_id, plain(warning[:_MAX_WARNING]))
                 subscription.put_starts(node_id, this_call, request.starts)
-                lines = self._own(node_id, request.messages)
+                lines = self._own(node_id, request)
                 await subscription.put(node_id, this_call, lines, caught_up=request.caught_up)
                 if request.close:
                     brings.discard(subscription)
@@ -178,15 +189,20 @@ class Term:
             for subscription in brings:
                 subscription.broken(node_id, this_call)
 
-    def _own(self, node_id: str, messages: Iterable[LogMessage]) -> Iterator[LogMessage]:
-        """Drop lines of other nodes' tasks, and set the node id on the rest, so that a worker cannot impersonate
-        others.
-        """
-        for message in messages:
-            task = self._store.tasks.get(message.context.task_id)
-            if task is None or task.node_id == node_id:
-                message.context.node_id = node_id
-                yield message
+    def _own(self, node_id: str, request: PublishLogsMessage) -> list[Line]:
+        """Return the lines with the node's id, except those of other nodes' tasks: no worker can impersonate others."""
+        for source in chain(request.block.sources, request.messages):
+            source.context.node_id = node_id
+            if source.context.ByteSize() > _MAX_CONTEXT:
+                raise InvalidArgument(f"the context of a log line is longer than {_MAX_CONTEXT} bytes")
+        try:
+            lines = unpack(request)
+        except (IndexError, ValueError):
+            raise InvalidArgument("the columns of a block of log lines do not fit together") from None
+        tasks = filter(None, (self._store.tasks.get(source.task_id) for source in sources_of(lines)))
+        if foreign := {task.id for task in tasks if task.node_id != node_id}:
+            return [line for line in lines if source_of(line).task_id not in foreign]
+        return lines
 
     # Store events.
 
@@ -207,6 +223,11 @@ class Term:
                     for subscription in self._subscriptions.values():
                         if subscription.selection.access and subscription.follows:
                             self._involve(subscription, node.id)
+                case Node() as node if node.id in self._listeners and _was_down(event.old):
+                    # The node's stream has outlasted its absence, so it is not asked again.
+                    for subscription in self._subscriptions.values():
+                        if node.id in subscription:
+                            subscription.returned(node.id)
                 case Service() if event.kind == StoreAction.KIND_REMOVE:
                     ended = True
                 case _:

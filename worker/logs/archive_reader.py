@@ -8,7 +8,8 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from flota.v1.logs_pb2 import LogMessage, LogOptions
+from flota.specs.log_lines import Line
+from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs.merging import BATCH, TO_THE_END, Reader, TaskLog, positions_of, take_until
 from flota.worker.logs.retention import ArchivedLog
 
@@ -17,7 +18,7 @@ _TIME_SLICE = 0.05
 
 
 class ArchiveReader:
-    """A `merging.Source` over many archived logs, which is merged with the readers of live tasks."""
+    """The `merging.OrderedLines` of many archived logs, which are merged with the readers of live tasks."""
 
     def __init__(self, logs: Iterable[ArchivedLog], path_of: Callable[[str], Path], options: LogOptions) -> None:
         since = options.since.ToNanoseconds()
@@ -30,7 +31,7 @@ class ArchiveReader:
         self._positions = positions_of(options)
         self._is_closed = False
         self.finished = not self._unopened
-        self.waiting: list[tuple[int, LogMessage]] = []
+        self.waiting: list[tuple[int, Line]] = []
         # Warnings for users about logs that could not be read.
         self.warnings: list[str] = []
 

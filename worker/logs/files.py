@@ -67,7 +67,7 @@ class LogFile:
         self._first = first
         # The last entry before the tail, as (timestamp, count of entries with that timestamp up to the tail).
         self.before_tail = (0, 0)
-        self._streams = frozenset(streams)
+        self._streams = frozenset(streams or LogStream.values())
         self._parser = parser or Parser()
         self._filter = line_filter
         self._moves_to = moves_to
@@ -219,10 +219,8 @@ class LogFile:
         return self._wanted(map(self._parser.entry, block.split(b"\n")[:-1]))
 
     def _wanted(self, found: Iterable[LogEntry | None]) -> list[LogEntry]:
-        return [one for one in found if one is not None and one.time >= self.since and self._wants(one.stream)]
-
-    def _wants(self, stream: "LogStream.ValueType") -> bool:
-        return not self._streams or stream in self._streams
+        since, streams = self.since, self._streams
+        return [one for one in found if one is not None and one.time >= since and one.stream in streams]
 
     # Finding the start position: a file index and an offset.
 
@@ -369,7 +367,7 @@ class LogFile:
             for number in range(len(lines) - 1, 0 if begin else -1, -1):
                 place -= len(lines[number])
                 entry = self._parser.entry(lines[number])
-                if entry is not None and self._wants(entry.stream):
+                if entry is not None and entry.stream in self._streams:
                     yield entry, place + len(lines[number]) + 1
                 place -= 1
             end = begin

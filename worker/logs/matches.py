@@ -7,6 +7,7 @@ line.
 from collections import deque
 from collections.abc import Callable, Iterable
 
+from flota.specs.log_search import without_escape_codes
 from flota.specs.patterns import Pattern
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs.entries import LogEntry, Parser
@@ -71,7 +72,7 @@ class Matches:
     def _is_match(self, entry: LogEntry) -> bool:
         if not self._patterns:
             return self._literals.has_text(entry.data)
-        content = entry.data.rstrip(b"\r\n")
+        content = without_escape_codes(entry.data).rstrip(b"\r\n")
         return any(pattern.is_in(content) for pattern in self._patterns)
 
     def _send_new(self, lines: Iterable[_Line]) -> None:

@@ -7,7 +7,7 @@ by the latest timestamp that precedes it in its log.
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from operator import itemgetter
 from pathlib import Path
@@ -15,7 +15,8 @@ from typing import Protocol
 
 from flota.base.wall_time import wall_time_ns
 from flota.specs.log_cursor import Position, position_of
-from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogPosition
+from flota.specs.log_lines import Line, Source
+from flota.v1.logs_pb2 import LogOptions, LogPosition, LogStream
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.files import LogFile
 from flota.worker.logs.matches import Matches
@@ -26,8 +27,6 @@ TO_THE_END = 1 << 63
 # A search that skips non-matching lines reads this many chunks per call, unless it finds BATCH lines first.
 _SEARCH_CHUNKS = 128
 BATCH = 500
-# The approximate overhead of a message in bytes.
-_FRAME = 100
 # Nanoseconds from its beginning after which the unfinished line of a running task is shown.
 _SLOW_LINE = 2 * 10**9
 # The least number of seconds between two previews.
@@ -50,10 +49,11 @@ class TaskLog:
     archive_path: Path | None = None
 
 
-class Source(Protocol):
-    """A source of log lines ordered by time, read in batches."""
+class OrderedLines(Protocol):
+    """Log lines ordered by time, read in batches."""
 
-    waiting: list[tuple[int, LogMessage]]
+    # Each line with the time by which it is sorted.
+    waiting: list[tuple[int, Line]]
     finished: bool
 
     @property
@@ -80,7 +80,7 @@ class Reader:
         self.ended = False
         # Whether all lines have been read and no more will be written.
         self.finished = False
-        self.waiting: list[tuple[int, LogMessage]] = []
+        self.waiting: list[tuple[int, Line]] = []
         since = 0 if is_new and self._resumes else max(0, options.since.ToNanoseconds())
         self._until = options.until.ToNanoseconds() if options.HasField("until") else TO_THE_END
         parser, is_search = log.parser(), options.text or options.search.texts
@@ -106,9 +106,11 @@ class Reader:
             ended=log.ended,
         )
         self._is_live_snapshot = bool(log.service_id) and not log.ended and not options.follow
-        self._context = LogContext(service_id=log.service_id, task_id=log.task_id, resumed=after is not None)
+        source = Source(service_id=log.service_id, task_id=log.task_id, resumed=after is not None)
         if options.archived and log.origin is not None:
-            self._context.service_name, self._context.slot = log.origin.service_name, log.origin.slot
+            source = source._replace(service_name=log.origin.service_name, slot=log.origin.slot)
+        self._task_id = log.task_id
+        self._sources = {stream: source._replace(stream=stream) for stream in LogStream.values()}
         # Without follow, later lines are left out: a task may write faster than its log is read.
         self._asked_at = TO_THE_END if options.follow else wall_time_ns()
         # For a tail without follow: the number of lines that are still to be read. A search counts its own tail.
@@ -152,7 +154,7 @@ class Reader:
     def read_part(self) -> None:
         """Read the next batch of lines. Blocks. Raises OSError."""
         if self._needs_start:
-            self._needs_start, self._start = False, LogPosition(task_id=self._context.task_id)
+            self._needs_start, self._start = False, LogPosition(task_id=self._task_id)
             self._start.timestamp.FromNanoseconds(self._file.last_time())
         for _ in range(self._chunks_at_once):
             ended = self.ended
@@ -220,32 +222,34 @@ class Reader:
         keep = self._enqueue if self._matches is None else self._matches.add
         while self._matches is not None and self._file.earlier:
             self._matches.skip(self._file.earlier.pop(0))
+        until, after = self._until, self._after
+        previous, ordinal = self._last or self._file.before_tail
         for entry in entries:
+            time = entry.time
             # A timestamp after `now` does not count as written after the request: the clock has been set back.
-            if entry.time > self._until or asked_at < entry.time <= now:
+            if time > until or asked_at < time <= now:
                 return False
             if self._tail_left is not None and entry.ends:
                 if not self._tail_left:
                     return False
                 self._tail_left -= 1
-            previous, count = self._last or self._file.before_tail
-            ordinal = count + 1 if entry.time == previous else 1
-            self._last = entry.time, ordinal
-            after = self._after
-            if after is None or entry.time != after.time or 0 < after.ordinal < ordinal:
+            self._last = previous, ordinal = time, ordinal + 1 if time == previous else 1
+            if after is None or time != after.time or 0 < after.ordinal < ordinal:
                 keep(entry, ordinal)
             elif self._matches is not None:
                 self._matches.skip(entry)
         return True
 
-    def _enqueue(self, entry: LogEntry, ordinal: int, *, preview: bool = False) -> None:
-        self._previewed.pop(entry.stream, None)
-        self._newest = max(self._newest, entry.time)
-        message = LogMessage(context=self._context, stream=entry.stream, data=entry.data, ordinal=ordinal)
-        message.timestamp.FromNanoseconds(entry.time)
-        message.unfinished = self._is_live_snapshot and not entry.ends
-        message.preview = preview
-        self.waiting.append((self._newest, message))
+    def _enqueue(self, entry: LogEntry, ordinal: int, preview: bool = False) -> None:
+        time, stream, data = entry
+        source = self._sources[stream]
+        if data[-1:] != b"\n":
+            source = source._replace(unfinished=self._is_live_snapshot, preview=preview)
+        if self._previewed:
+            self._previewed.pop(stream, None)
+        if time > self._newest:
+            self._newest = time
+        self.waiting.append((self._newest, (source, time, ordinal, data)))
 
     def close(self) -> None:
         """Stop reading and close the file."""
@@ -253,34 +257,20 @@ class Reader:
         self._file.close()
 
 
-def merged(sources: Iterable[Source]) -> list[LogMessage]:
-    """Remove and return the lines that come next by time; empty if no source has any."""
-    return [message for _, message in take_until(sources, TO_THE_END)]
+def merged(logs: Iterable[OrderedLines]) -> list[Line]:
+    """Remove and return the lines that come next by time; empty if no log has any."""
+    return [line for _, line in take_until(logs, TO_THE_END)]
 
 
-def take_until(sources: Iterable[Source], limit: int) -> list[tuple[int, LogMessage]]:
+def take_until(logs: Iterable[OrderedLines], limit: int) -> list[tuple[int, Line]]:
     """Like `merged`, but returns (time, line) pairs, and only up to the time `limit`."""
-    holding = [source for source in sources if source.waiting]
-    # A source that is finished or has an empty buffer does not delay the other sources.
-    horizon = min([limit, *(source.waiting[-1][0] for source in holding if not source.finished)])
-    ready: list[tuple[int, LogMessage]] = []
-    for source in holding:
-        count = bisect_right(source.waiting, horizon, key=itemgetter(0))
-        ready += source.waiting[:count]
-        del source.waiting[:count]
+    holding = [log for log in logs if log.waiting]
+    # A log that is finished or has an empty buffer does not delay the other logs.
+    horizon = min([limit, *(log.waiting[-1][0] for log in holding if not log.finished)])
+    ready: list[tuple[int, Line]] = []
+    for log in holding:
+        count = bisect_right(log.waiting, horizon, key=itemgetter(0))
+        ready += log.waiting[:count]
+        del log.waiting[:count]
     ready.sort(key=itemgetter(0))
     return ready
-
-
-def parts(messages: Sequence[LogMessage], most: int) -> Iterator[list[LogMessage]]:
-    """Split messages into batches of about `most` bytes."""
-    group: list[LogMessage] = []
-    size = 0
-    for message in messages:
-        group.append(message)
-        size += len(message.data) + _FRAME
-        if size >= most:
-            yield group
-            group, size = [], 0
-    if group:
-        yield group

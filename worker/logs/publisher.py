@@ -24,6 +24,7 @@ from flota.base.background import TaskGroup, cancel
 from flota.base.backoff import Backoff
 from flota.base.wall_time import wall_time_ns
 from flota.rpc.connecting import connects
+from flota.specs.log_lines import pack, parts
 from flota.v1.logs_pb2 import (
     ListenSubscriptionsRequest,
     PublishLogsMessage,
@@ -33,7 +34,7 @@ from flota.v1.logs_pb2_grpc import LogBrokerStub
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.archive_reader import ArchiveReader
 from flota.worker.logs.changes import Changes
-from flota.worker.logs.merging import PREVIEW_PERIOD, Reader, Source, TaskLog, merged, parts, positions_of
+from flota.worker.logs.merging import PREVIEW_PERIOD, OrderedLines, Reader, TaskLog, merged, positions_of
 from flota.worker.logs.retention import ArchivedLog
 
 if TYPE_CHECKING:
@@ -196,6 +197,7 @@ class _Subscription:
         self._tasks = set(message.selector.task_ids)
         self._selector = message.selector
         self._options = message.options
+        self._as_blocks = message.blocks
         self._positions = positions_of(message.options)
         self._follows = message.options.follow
         self._logs = logs
@@ -309,7 +311,7 @@ class _Subscription:
     async def _send_next(self) -> bool:
         """Read and send the next lines, and return whether there were any. Waits for a slow subscriber."""
         loop = asyncio.get_running_loop()
-        readers: list[Source] = [self._archived, *self._readers.values()]
+        readers: list[OrderedLines] = [self._archived, *self._readers.values()]
         for reader in readers:
             while reader.needs_more:
                 await loop.run_in_executor(self._threads, reader.read_part)
@@ -317,10 +319,11 @@ class _Subscription:
                     await self._send(PublishLogsMessage())
         if starts := [start for reader in self._readers.values() if (start := reader.take_start()) is not None]:
             await self._send(PublishLogsMessage(starts=starts))
-        messages = merged(readers)
-        for part in parts(messages, _MAX_BYTES):
-            await self._send(PublishLogsMessage(messages=part))
-        return bool(messages)
+        lines = merged(readers)
+        for part in parts(lines, _MAX_BYTES, as_block=self._as_blocks):
+            pack(part, message := PublishLogsMessage(), as_block=self._as_blocks)
+            await self._send(message)
+        return bool(lines)
 
     async def _send(self, message: PublishLogsMessage) -> None:
         message.subscription_id, message.has_logs = self.id, self._has_logs

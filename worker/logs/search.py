@@ -2,12 +2,14 @@
 
 conmon splits a line into parts wherever a read ended, so the text may span several entries. The filter therefore parses
 three kinds of entries: those that contain the text, those marked as partial, and those that end a split line.
+Escape codes are ignored, so an entry that has them may contain the text too.
 """
 
 import heapq
 import re
 from collections.abc import Iterable, Iterator
 
+from flota.specs.log_search import ESCAPE, without_escape_codes
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.whole_lines import WholeLines
@@ -29,7 +31,7 @@ class LineFilter(WholeLines):
 
     def has_text(self, data: bytes) -> bool:
         """Whether a line's content matches."""
-        return any(map(self._folded(data).__contains__, self._texts))
+        return any(map(self._folded(without_escape_codes(data)).__contains__, self._texts))
 
     def lines(self, block: bytes) -> list[LogEntry]:
         """Return the matching lines, each as one entry. Data after the block's last newline is ignored."""
@@ -37,6 +39,8 @@ class LineFilter(WholeLines):
         folded, starts = self._folded(block), list(_entries_with(block, _PARTIAL, end))
         for text in self._texts:
             starts += _entries_with(folded, text, end)
+        if ESCAPE in block and self.has_text(block):
+            starts += _entries_with(block, ESCAPE, end)
         for stream in self._split:
             starts += _final_entry(block, stream, 0, end)
         heapq.heapify(starts)

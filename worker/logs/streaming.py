@@ -4,9 +4,10 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from flota.base.wall_time import wall_time_ns
-from flota.v1.logs_pb2 import LogMessage, LogOptions
+from flota.specs.log_lines import pack, parts
+from flota.v1.logs_pb2 import LogOptions, SubscribeLogsMessage
 from flota.worker.logs.changes import Changes
-from flota.worker.logs.merging import Reader, TaskLog, merged, parts
+from flota.worker.logs.merging import Reader, TaskLog, merged
 
 # The approximate maximum size of one message in bytes.
 _MAX_BYTES = 256 << 10
@@ -14,7 +15,9 @@ _MAX_BYTES = 256 << 10
 _PERIOD = 0.5
 
 
-async def follow(changes: Changes, log: Callable[[], TaskLog], options: LogOptions) -> AsyncIterator[list[LogMessage]]:
+async def follow(
+    changes: Changes, log: Callable[[], TaskLog], options: LogOptions, *, as_blocks: bool
+) -> AsyncIterator[SubscribeLogsMessage]:
     """Yield batches of the lines that `options` select. With follow, continues until the container exits.
 
     `log` returns the log's current state. Raises OSError.
@@ -32,10 +35,11 @@ async def follow(changes: Changes, log: Callable[[], TaskLog], options: LogOptio
                 while True:
                     while reader.needs_more:
                         await asyncio.to_thread(reader.read_part)
-                    if not (messages := merged([reader])):
+                    if not (lines := merged([reader])):
                         break
-                    for part in parts(messages, _MAX_BYTES):
-                        yield part
+                    for part in parts(lines, _MAX_BYTES, as_block=as_blocks):
+                        pack(part, message := SubscribeLogsMessage(), as_block=as_blocks)
+                        yield message
                 if reader.finished:
                     return
                 try:

@@ -70,22 +70,23 @@ class WholeLines:
 
     def _joined(self, entry: LogEntry) -> LogEntry | None:
         """The line that the entry completes, if any."""
-        if entry.time != self._last_time:
-            self._last_time = entry.time
+        time, stream, part = entry
+        if time != self._last_time:
+            self._last_time = time
             self._read_size = 0
-        self._read_size += len(entry.data)
-        if entry.ends and entry.stream not in self._split:
+        self._read_size += len(part)
+        if stream not in self._split and part[-1:] == b"\n":
             return entry
-        if entry.stream not in self._split:
-            self.began[entry.stream] = entry.time
-        self._is_buffered[entry.stream] = self._read_size >= _BUFFER_SIZE
-        data = self._split.setdefault(entry.stream, bytearray())
-        data += entry.data
+        if stream not in self._split:
+            self.began[stream] = time
+        self._is_buffered[stream] = self._read_size >= _BUFFER_SIZE
+        data = self._split.setdefault(stream, bytearray())
+        data += part
         if not entry.ends:
-            is_redrawn = not self._is_search and b"\r" in entry.data
+            is_redrawn = not self._is_search and b"\r" in part
             if len(data) < (self._max_line or (_MAX_REDRAWN_LINE if is_redrawn else MAX_LINE)):
                 return None
             if self._is_search:
                 data += b"\n"
-        del self._split[entry.stream]
+        del self._split[stream]
         return entry._replace(data=bytes(data))

@@ -215,8 +215,8 @@ class ContainerCalls(ContainersServicer):
             return TaskLog(request.id, "", self._runtime.log_file(request.id), ended)
 
         try:
-            async for lines in follow(self._changes, log, request.options):
-                yield SubscribeLogsMessage(messages=lines)
+            async for message in follow(self._changes, log, request.options, as_blocks=request.blocks):
+                yield message
         except FileNotFoundError:
             return
 

@@ -100,7 +100,7 @@ class LogFlags(NamedTuple):
         return options
 
     def _add_search(self, options: LogOptions) -> None:
-        from flota.v1.logs_pb2 import LogSearch
+        from flota.specs.log_search import set_search
 
         before, after = (self.context if own is None else own for own in (self.before_context, self.after_context))
         if not self.grep:
@@ -110,8 +110,4 @@ class LogFlags(NamedTuple):
         for text in self.grep:
             if not text or "\n" in text or text != text.encode(errors="replace").decode():
                 raise BadFlag(f"invalid --grep {text!r}: one line of text in UTF-8 is needed")
-        first, *others = self.grep
-        if others or self.regex or before or after or self.access or (self.ignore_case and not first.isascii()):
-            options.search.CopyFrom(LogSearch(texts=self.grep, regex=self.regex, before=before or 0, after=after or 0))
-        else:
-            options.text = first
+        set_search(options, self.grep, regex=self.regex, before=before or 0, after=after or 0)

@@ -5,22 +5,21 @@ Lines go to the stream that the container wrote to: standard output or standard 
 
 from __future__ import annotations
 
-import datetime
 import itertools
 import json
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TextIO
 
-from google.protobuf.timestamp_pb2 import Timestamp
-
 from flota.cli.output.screen import echo, escaped
 from flota.client.formatting import short_id
-from flota.client.logs import LineSink
+from flota.client.logs import BatchSink
 from flota.client.reconnect import is_manager_lost
 from flota.model.task_states import slot_name
 from flota.specs.line_breaks import LineBreaks, Previews
-from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
+from flota.specs.log_lines import Line, Source, source_of, sources_of, stamp
+from flota.v1.logs_pb2 import LogStream
 
 if TYPE_CHECKING:
     from flota.cli.arguments.log_options import LogFlags
@@ -41,12 +40,12 @@ class Style:
 
 
 @dataclass
-class Writer(LineSink):
-    """Prints log messages as whole lines, buffering partial ones."""
+class Writer(BatchSink):
+    """Prints logs as whole lines, buffering partial ones."""
 
     session: Session
     style: Style
-    _authors: dict[str, tuple[bytes, bytes]] = field(default_factory=dict)
+    _prefixes: dict[str, bytes] = field(default_factory=dict)
     _origins: dict[tuple[str, str], dict[str, object]] = field(default_factory=dict)
     _hostnames: dict[str, str] = field(default_factory=dict)
     _warned: set[str] = field(default_factory=set)
@@ -58,18 +57,16 @@ class Writer(LineSink):
     def __post_init__(self) -> None:
         super().__init__()
 
-    async def write(self, message: LogMessage) -> None:
-        """Print a message, or buffer it if its line is incomplete."""
-        if message.preview and not _output_of(message).isatty():
-            return
+    async def write(self, lines: Sequence[Line]) -> None:
+        """Print lines, and buffer those that are incomplete."""
+        if hidden := {
+            source for source in sources_of(lines) if source.preview and not _output_of(source.stream).isatty()
+        }:
+            lines = [line for line in lines if source_of(line) not in hidden]
         if self.style.flags.raw:
-            self._out(message, self._breaks.before(message) + message.data)
-        elif message.preview:
-            _, buffered = self._parts.get((message.context.task_id, message.stream), (message, b""))
-            author, details = await self._author(message.context)
-            self._out(message, author + details + buffered + message.data)
+            self._out([(source, self._breaks.before(source) + data) for source, _, _, data in lines])
         else:
-            await super().write(message)
+            await super().write(lines)
 
     def warn(self, text: str) -> None:
         """Print a warning, once."""
@@ -83,70 +80,80 @@ class Writer(LineSink):
         sys.stdout.buffer.flush()
         sys.stderr.buffer.flush()
 
-    async def show_line(self, message: LogMessage, data: bytes) -> None:
-        """Print a whole line; `message` is its first part."""
+    async def show_lines(self, lines: Sequence[Line]) -> None:
+        """Print whole lines and previews."""
         if self.style.flags.form:
+            await self._show_records(lines)
+            return
+        prefixes = {source: await self._prefix(source) for source in sources_of(lines)}
+        has_timestamps = self.style.flags.timestamps
+        texts = []
+        for source, time, _, data in lines:
+            text = prefixes[source] + data
+            if has_timestamps:
+                text = b"%b %b" % (stamp(time), text)
+            texts.append((source, text if data[-1:] == b"\n" or source.preview else text + b"\n"))
+        self._out(texts)
+
+    async def _show_records(self, lines: Sequence[Line]) -> None:
+        origins = {source: await self._origin(source) for source in sources_of(lines)}
+        for source, time, _, data in lines:
             record = {
-                "Time": _stamp(message.timestamp),
-                **await self._origin(message.context),
-                "Stream": "stderr" if message.stream == LogStream.LOG_STREAM_STDERR else "stdout",
+                "Time": stamp(time).decode(),
+                **origins[source],
+                "Stream": "stderr" if source.stream == LogStream.LOG_STREAM_STDERR else "stdout",
                 "Message": data.removesuffix(b"\n").decode(errors="replace"),
             }
             sys.stdout.buffer.write(f"{json.dumps(record)}\n".encode())
-            return
-        author, details = await self._author(message.context)
-        stamp = f"{_stamp(message.timestamp)} ".encode() if self.style.flags.timestamps else b""
-        end = b"" if data.endswith(b"\n") else b"\n"
-        self._out(message, stamp + author + details + data + end)
 
-    def _out(self, message: LogMessage, data: bytes) -> None:
-        if message.stream != self._last_stream:
-            # Both streams may lead to one terminal or file, where the lines have to stay in order.
-            self.flush()
-            self._last_stream = message.stream
-        _output_of(message).buffer.write(self._previews.remainder(message, data))
+    def _out(self, texts: Sequence[tuple[Source, bytes]]) -> None:
+        remainder = self._previews.remainder
+        for stream, run in itertools.groupby(texts, lambda text: text[0].stream):
+            if stream != self._last_stream:
+                # Both streams may lead to one terminal or file, where the lines have to stay in order.
+                self.flush()
+                self._last_stream = stream
+            _output_of(stream).buffer.write(b"".join(itertools.starmap(remainder, run)))
 
-    async def _origin(self, context: LogContext) -> dict[str, object]:
+    async def _origin(self, source: Source) -> dict[str, object]:
         """The fields of a JSON record that all lines of one log share."""
-        flags, key = self.style.flags, (context.node_id, context.task_id)
+        flags, key = self.style.flags, (source.node_id, source.task_id)
         if key not in self._origins:
-            node = context.node_id if flags.no_resolve else await self._hostname(context.node_id)
-            origin: dict[str, object] = {"Node": node, "ServiceID": context.service_id}
+            node = source.node_id if flags.no_resolve else await self._hostname(source.node_id)
+            origin: dict[str, object] = {"Node": node, "ServiceID": source.service_id}
             if not flags.access:
-                task = await self._task(context.task_id) if flags.details or not context.service_name else None
-                name, slot = (
-                    (task.service_annotations.name, task.slot) if task else (context.service_name, context.slot)
-                )
-                origin |= {"Service": name, "Slot": slot_name(slot), "TaskID": context.task_id}
+                task = await self._task(source.task_id) if flags.details or not source.service_name else None
+                name, slot = (task.service_annotations.name, task.slot) if task else (source.service_name, source.slot)
+                origin |= {"Service": name, "Slot": slot_name(slot), "TaskID": source.task_id}
                 if flags.details:
                     origin["Details"] = details_of(task) if task else ""
             self._origins[key] = origin
         return self._origins[key]
 
-    async def _author(self, context: LogContext) -> tuple[bytes, bytes]:
-        """The prefix of a task's lines, and its details."""
-        known = self._authors.get(context.task_id)
+    async def _prefix(self, source: Source) -> bytes:
+        """The prefix of a task's lines, with its details."""
+        known = self._prefixes.get(source.task_id)
         if known is None:
-            needs_task = not self.style.flags.access and (self.style.flags.details or not context.service_name)
-            task = await self._task(context.task_id) if needs_task else None
-            text = escaped(await self._name(context, task))
+            needs_task = not self.style.flags.access and (self.style.flags.details or not source.service_name)
+            task = await self._task(source.task_id) if needs_task else None
+            text = escaped(await self._name(source, task))
             if self.style.colour:
                 text = f"\x1b[{next(self._colours)}m{text}\x1b[0m"
             details = f"{escaped(details_of(task))} " if self.style.flags.details and task is not None else ""
-            known = self._authors[context.task_id] = text.encode(), details.encode()
+            known = self._prefixes[source.task_id] = (text + details).encode()
         return known
 
-    async def _name(self, context: LogContext, task: Task | None) -> str:
+    async def _name(self, source: Source, task: Task | None) -> str:
         style = self.style
         if style.flags.access:
-            return f"{context.node_id if style.flags.no_resolve else await self._hostname(context.node_id)}    | "
-        service, place, width = context.service_id, "", 0
-        if task is not None or context.service_name:
-            name, slot = (task.service_annotations.name, task.slot) if task else (context.service_name, context.slot)
+            return f"{source.node_id if style.flags.no_resolve else await self._hostname(source.node_id)}    | "
+        service, place, width = source.service_id, "", 0
+        if task is not None or source.service_name:
+            name, slot = (task.service_annotations.name, task.slot) if task else (source.service_name, source.slot)
             service = service if style.flags.no_resolve else name or service
             place, width = f".{slot_name(slot)}", style.slot_width - len(slot_name(slot))
-        task_id = "" if style.flags.no_task_ids else f".{short_id(context.task_id, style.flags.no_trunc)}"
-        node = context.node_id if style.flags.no_resolve else await self._hostname(context.node_id)
+        task_id = "" if style.flags.no_task_ids else f".{short_id(source.task_id, style.flags.no_trunc)}"
+        node = source.node_id if style.flags.no_resolve else await self._hostname(source.node_id)
         return f"{service}{place}{task_id}@{node}{' ' * width}    | "
 
     async def _task(self, task_id: str) -> Task | None:
@@ -178,8 +185,8 @@ class Writer(LineSink):
         return self._hostnames[node_id]
 
 
-def _output_of(message: LogMessage) -> TextIO:
-    return sys.stderr if message.stream == LogStream.LOG_STREAM_STDERR else sys.stdout
+def _output_of(stream: int) -> TextIO:
+    return sys.stderr if stream == LogStream.LOG_STREAM_STDERR else sys.stdout
 
 
 def details_of(task: Task) -> str:
@@ -193,8 +200,3 @@ def details_of(task: Task) -> str:
         if key in values
     ]
     return ",".join(sorted(pairs))
-
-
-def _stamp(timestamp: Timestamp) -> str:
-    moment = datetime.datetime.fromtimestamp(timestamp.seconds, datetime.UTC)
-    return f"{moment:%Y-%m-%dT%H:%M:%S}.{timestamp.nanos:09d}Z"

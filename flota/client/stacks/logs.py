@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from flota.client.logs import LineSink, follow
+from flota.client.logs import BatchSink, follow
 from flota.client.stacks.inventory import services_of
 from flota.v1.logs_pb2 import LogOptions, LogSelector
 
@@ -21,7 +21,7 @@ _POLL_SECONDS = 1.0
 
 
 async def follow_stack(
-    session: Session, name: str, service_ids: Collection[str], options: LogOptions, new_sink: Callable[[], LineSink]
+    session: Session, name: str, service_ids: Collection[str], options: LogOptions, new_sink: Callable[[], BatchSink]
 ) -> None:
     """Follow `service_ids` and any services added to the stack, until all are removed or `options` end the stream."""
 

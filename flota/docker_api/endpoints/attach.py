@@ -15,6 +15,7 @@ from flota.docker_api.http import Call, Route, nothing
 from flota.docker_api.streams import STDERR, STDOUT, Hijacked
 from flota.docker_api.translation import container
 from flota.docker_api.translation.host_config import config_as_asked
+from flota.specs.log_lines import unpack
 from flota.specs.syntax.detach_keys import Detaching
 from flota.v1.containers_pb2 import ContainerLogsRequest
 from flota.v1.logs_pb2 import LogOptions, LogStream
@@ -99,11 +100,11 @@ async def _send_log(call: Call, task: Task, output: Output | _WebSocketOutput) -
         return
     options = LogOptions()
     options.until.GetCurrentTime()
-    going = call.backend.containers.ContainerLogs(ContainerLogsRequest(id=task.id, options=options))
+    going = call.backend.containers.ContainerLogs(ContainerLogsRequest(id=task.id, options=options, blocks=True))
     try:
         async for batch in going:
-            for line in batch.messages:
-                await output.write(STDERR if line.stream == LogStream.LOG_STREAM_STDERR else STDOUT, line.data)
+            for source, _, _, data in unpack(batch):
+                await output.write(STDERR if source.stream == LogStream.LOG_STREAM_STDERR else STDOUT, data)
     except ConnectionError:
         # The client has disconnected.
         pass

@@ -151,7 +151,7 @@ async def logs(call: Call) -> web.StreamResponse:
     await call.backend.check_logs(task)
     if task.log_driver.name == "none":
         raise HttpFailure(501, "configured logging driver does not support reading")
-    request = ContainerLogsRequest(id=task.id, options=log_lines.options(call))
+    request = ContainerLogsRequest(id=task.id, options=log_lines.options(call), blocks=True)
     return await log_lines.lines(
         call, call.backend.containers.ContainerLogs(request), task.spec.container.tty, container.log_attributes(task)
     )

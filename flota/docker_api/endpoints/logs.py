@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, TypeAlias
 from urllib.parse import quote_plus
@@ -18,13 +18,12 @@ from flota.docker_api.streams import MULTIPLEXED, RAW, STDERR, STDOUT, SYSTEM_ER
 from flota.docker_api.translation.container import log_attributes
 from flota.rpc.errors import InvalidArgument
 from flota.rpc.resuming import resumed
-from flota.specs.docker_api.values import iso_time, parse_time
+from flota.specs.docker_api.values import parse_time
 from flota.specs.line_breaks import LineBreaks
 from flota.specs.log_cursor import LogCursor
+from flota.specs.log_lines import Line, Source, line_of, sources_of, stamp, unpack
 from flota.v1.control_pb2 import GetServiceRequest, GetTaskRequest
 from flota.v1.logs_pb2 import (
-    LogContext,
-    LogMessage,
     LogOptions,
     LogSelector,
     LogStream,
@@ -33,6 +32,8 @@ from flota.v1.logs_pb2 import (
 )
 
 _LABEL = "com.docker.swarm"
+# Looking up a value of an enum takes as long as encoding a line.
+_STANDARD_ERROR = LogStream.LOG_STREAM_STDERR
 Subscription: TypeAlias = "grpc.aio.UnaryStreamCall[Any, SubscribeLogsMessage]"
 
 
@@ -89,16 +90,18 @@ async def _subscribed(call: Call, selector: LogSelector, tty: bool) -> web.Strea
     encoder = _Encoder(call, tty)
 
     def subscribe() -> Subscription:
-        return call.backend.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=cursor.options()))
+        request = SubscribeLogsRequest(selector=selector, options=cursor.options(), blocks=True)
+        return call.backend.logs.SubscribeLogs(request)
 
     batches = resumed(subscribe, retry_first=True)
     async with Streaming(call, encoder.content_type) as out, aclosing(batches):
         try:
             async for batch in batches:
                 warnings = batch.missing_nodes if has_standard_error else ()
+                new_lines = cursor.new_lines(batch)
                 if call.flag("details"):
-                    await _add_attributes(call, batch.messages, encoder.task_attributes)
-                if data := encoder.lines([*warnings, *cursor.new_lines(batch)]):
+                    await _add_attributes(call, sources_of(new_lines), encoder.task_attributes)
+                if data := encoder.lines([*map(line_of, warnings), *new_lines]):
                     await out.write(data)
         except grpc.aio.AioRpcError as error:
             await out.write(encoder.error(error))
@@ -106,9 +109,9 @@ async def _subscribed(call: Call, selector: LogSelector, tty: bool) -> web.Strea
     return out.response
 
 
-async def _add_attributes(call: Call, messages: Iterable[LogMessage], known: dict[str, Mapping[str, str]]) -> None:
-    """Add the log attributes of the messages' tasks to `known`, by task id."""
-    for task_id in {message.context.task_id for message in messages} - known.keys() - {""}:
+async def _add_attributes(call: Call, sources: Iterable[Source], known: dict[str, Mapping[str, str]]) -> None:
+    """Add the log attributes of the sources' tasks to `known`, by task id."""
+    for task_id in {source.task_id for source in sources} - known.keys() - {""}:
         try:
             found = await call.backend.last_known.GetTask(GetTaskRequest(task_id=task_id))
         except grpc.aio.AioRpcError as error:
@@ -125,7 +128,7 @@ async def lines(call: Call, subscription: Subscription, tty: bool, attributes: M
     async with Streaming(call, encoder.content_type) as out:
         try:
             async for batch in subscription:
-                if data := encoder.lines(batch.messages):
+                if data := encoder.lines(unpack(batch)):
                     await out.write(data)
         finally:
             subscription.cancel()
@@ -148,22 +151,31 @@ class _Encoder:
         self.task_attributes: dict[str, Mapping[str, str]] = {}
         self._breaks = LineBreaks()
 
-    def lines(self, messages: Iterable[LogMessage]) -> bytes:
-        parts = bytearray()
-        for message in messages:
-            text = _line(message, self._timestamps, self._pairs(message.context) if self._details else None)
-            if not (self._timestamps or self._details):
-                text = self._breaks.before(message) + text
-            elif message.unfinished:
+    def lines(self, lines: Sequence[Line]) -> bytes:
+        """Encode each line as `TIME KEY=VALUE,… LINE`, with the requested parts."""
+        details = {source: self._details_of(source) for source in sources_of(lines)}
+        has_prefix = self._timestamps or self._details
+        parts = []
+        for source, time, _, data in lines:
+            text = (details[source] if has_prefix else self._breaks.before(source)) + data
+            if self._timestamps:
+                # Docker omits the trailing zeros of the fraction.
+                text = b"%bZ %b" % (stamp(time).rstrip(b"0Z").rstrip(b"."), text)
+            if has_prefix and source.unfinished:
                 # Docker's client expects every frame to begin with the prefix, so end the line at once.
                 text += b"\n"
-            parts += text if self._tty else frame(_number(message), text)
-        return bytes(parts)
+            number = STDERR if source.stream == _STANDARD_ERROR else STDOUT
+            parts.append(text if self._tty else frame(number, text))
+        return b"".join(parts)
 
-    def _pairs(self, context: LogContext) -> Iterable[tuple[str, str]]:
+    def _details_of(self, source: Source) -> bytes:
+        if not self._details:
+            return b""
         if self._attributes is not None:
-            return self._attributes.items()
-        return sorted([*_task_of(context), *self.task_attributes.get(context.task_id, {}).items()])
+            pairs = list(self._attributes.items())
+        else:
+            pairs = sorted([*_task_of(source), *self.task_attributes.get(source.task_id, {}).items()])
+        return ",".join(f"{key}={quote_plus(value)}" for key, value in pairs).encode() + b" "
 
     def error(self, error: grpc.aio.AioRpcError) -> bytes:
         """Encode the reason why the stream ends early, as Docker does."""
@@ -171,22 +183,10 @@ class _Encoder:
         return text if self._tty else frame(SYSTEM_ERROR, text)
 
 
-def _number(message: LogMessage) -> int:
-    return STDERR if message.stream == LogStream.LOG_STREAM_STDERR else STDOUT
-
-
-def _line(message: LogMessage, timestamps: bool, pairs: Iterable[tuple[str, str]] | None) -> bytes:
-    """`TIME KEY=VALUE,… LINE`, with the requested parts."""
-    before = f"{iso_time(message.timestamp)} " if timestamps else ""
-    if pairs is not None:
-        before += ",".join(f"{key}={quote_plus(value)}" for key, value in pairs) + " "
-    return before.encode() + message.data
-
-
-def _task_of(context: LogContext) -> Iterable[tuple[str, str]]:
-    yield f"{_LABEL}.node.id", context.node_id
-    yield f"{_LABEL}.service.id", context.service_id
-    yield f"{_LABEL}.task.id", context.task_id
+def _task_of(source: Source) -> Iterable[tuple[str, str]]:
+    yield f"{_LABEL}.node.id", source.node_id
+    yield f"{_LABEL}.service.id", source.service_id
+    yield f"{_LABEL}.task.id", source.task_id
 
 
 ROUTES: list[Route] = [("GET", "/services/{id}/logs", service), ("GET", "/tasks/{id}/logs", task)]

@@ -1015,7 +1015,10 @@ class ContainerLogsRequest(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
+    blocks: _builtins.bool
+    """As in SubscribeLogsRequest."""
     @_builtins.property
     def options(self) -> _logs_pb2.LogOptions: ...
     def __init__(
@@ -1023,10 +1026,11 @@ class ContainerLogsRequest(_message.Message):
         *,
         id: _builtins.str = ...,
         options: _logs_pb2.LogOptions | None = ...,
+        blocks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "options", b"options"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "id", b"id", "options", b"options"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -26,7 +26,7 @@ from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13\x66lota/v1/logs.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x81\x01\n\x0bLogSelector\x12\x13\n\x0bservice_ids\x18\x01 \x03(\t\x12\x10\n\x08task_ids\x18\x02 \x03(\t\x12\x14\n\x0cservice_name\x18\x03 \x01(\t\x12\r\n\x05stack\x18\x04 \x01(\t\x12\x11\n\ttask_name\x18\x05 \x01(\t\x12\x13\n\x0bonly_stacks\x18\x06 \x03(\t\"\xff\x02\n\nLogOptions\x12\x0e\n\x06\x66ollow\x18\x01 \x01(\x08\x12\x11\n\x04tail\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12$\n\x07streams\x18\x04 \x03(\x0e\x32\x13.flota.v1.LogStream\x12)\n\x05until\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06\x61\x63\x63\x65ss\x18\x06 \x01(\x08\x12\x10\n\x08\x61rchived\x18\x07 \x01(\x08\x12\x0c\n\x04text\x18\x08 \x01(\t\x12\x13\n\x0bignore_case\x18\t \x01(\x08\x12#\n\x06resume\x18\n \x01(\x0b\x32\x13.flota.v1.LogResume\x12\x11\n\tresumable\x18\x0b \x01(\x08\x12#\n\x06search\x18\x0c \x01(\x0b\x32\x13.flota.v1.LogSearch\x12\x15\n\rtail_in_range\x18\r \x01(\x08\x12\x10\n\x08previews\x18\x14 \x01(\x08\x42\x07\n\x05_tail\"H\n\tLogSearch\x12\r\n\x05texts\x18\x01 \x03(\t\x12\r\n\x05regex\x18\x02 \x01(\x08\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\r\"5\n\tLogResume\x12(\n\tpositions\x18\x01 \x03(\x0b\x32\x15.flota.v1.LogPosition\"o\n\x0bLogPosition\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12-\n\ttimestamp\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07ordinal\x18\x04 \x01(\r\"w\n\nLogContext\x12\x12\n\nservice_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\t\x12\x14\n\x0cservice_name\x18\x04 \x01(\t\x12\x0c\n\x04slot\x18\x05 \x01(\x04\x12\x0f\n\x07resumed\x18\x06 \x01(\x08\"\xcb\x01\n\nLogMessage\x12%\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x14.flota.v1.LogContext\x12-\n\ttimestamp\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x06stream\x18\x03 \x01(\x0e\x32\x13.flota.v1.LogStream\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0f\n\x07ordinal\x18\x05 \x01(\r\x12\x12\n\nunfinished\x18\x06 \x01(\x08\x12\x0f\n\x07preview\x18\x14 \x01(\x08\"f\n\x14SubscribeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.LogOptions\"\xa4\x01\n\x14SubscribeLogsMessage\x12&\n\x08messages\x18\x01 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\x10\n\x08warnings\x18\x02 \x03(\t\x12%\n\x06starts\x18\x03 \x03(\x0b\x32\x15.flota.v1.LogPosition\x12+\n\rmissing_nodes\x18\x04 \x03(\x0b\x32\x14.flota.v1.LogMessage\"\x1c\n\x1aListenSubscriptionsRequest\"\x80\x01\n\x13SubscriptionMessage\x12\n\n\x02id\x18\x01 \x01(\t\x12\'\n\x08selector\x18\x02 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.LogOptions\x12\r\n\x05\x63lose\x18\x04 \x01(\x08\"\xc2\x01\n\x12PublishLogsMessage\x12\x17\n\x0fsubscription_id\x18\x01 \x01(\t\x12&\n\x08messages\x18\x02 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\r\n\x05\x63lose\x18\x03 \x01(\x08\x12\x11\n\tcaught_up\x18\x04 \x01(\x08\x12\x10\n\x08has_logs\x18\x05 \x01(\x08\x12\x10\n\x08warnings\x18\x06 \x03(\t\x12%\n\x06starts\x18\x07 \x03(\x0b\x32\x15.flota.v1.LogPosition\"\x15\n\x13PublishLogsResponse\";\n\x10PurgeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\"T\n\x14PurgeNodeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12\x13\n\x0bonly_stacks\x18\x02 \x03(\t\"\xda\x01\n\x11PurgeLogsResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x17\n\x0fof_other_stacks\x18\x03 \x01(\x04\x12\x14\n\x0cnot_archived\x18\x04 \x01(\x04\x12\x42\n\x0c\x66\x61iled_nodes\x18\x05 \x03(\x0b\x32,.flota.v1.PurgeLogsResponse.FailedNodesEntry\x1a\x32\n\x10\x46\x61iledNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"0\n\x17GetLogCollectorsRequest\x12\x15\n\rservice_names\x18\x01 \x03(\t\"\x93\x01\n\x0cLogCollector\x12\x0e\n\x06\x64river\x18\x01 \x01(\t\x12\x34\n\x07options\x18\x02 \x03(\x0b\x32#.flota.v1.LogCollector.OptionsEntry\x12\r\n\x05owner\x18\x03 \x01(\t\x1a.\n\x0cOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xad\x01\n\x18GetLogCollectorsResponse\x12\x46\n\ncollectors\x18\x01 \x03(\x0b\x32\x32.flota.v1.GetLogCollectorsResponse.CollectorsEntry\x1aI\n\x0f\x43ollectorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12%\n\x05value\x18\x02 \x01(\x0b\x32\x16.flota.v1.LogCollector:\x02\x38\x01*U\n\tLogStream\x12\x1a\n\x16LOG_STREAM_UNSPECIFIED\x10\x00\x12\x15\n\x11LOG_STREAM_STDOUT\x10\x01\x12\x15\n\x11LOG_STREAM_STDERR\x10\x02\x32\x65\n\x04Logs\x12]\n\rSubscribeLogs\x12\x1e.flota.v1.SubscribeLogsRequest\x1a\x1e.flota.v1.SubscribeLogsMessage\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x32\xb6\x02\n\tLogBroker\x12\x65\n\x10GetLogCollectors\x12!.flota.v1.GetLogCollectorsRequest\x1a\".flota.v1.GetLogCollectorsResponse\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01\x12h\n\x13ListenSubscriptions\x12$.flota.v1.ListenSubscriptionsRequest\x1a\x1d.flota.v1.SubscriptionMessage\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01\x30\x01\x12X\n\x0bPublishLogs\x12\x1c.flota.v1.PublishLogsMessage\x1a\x1d.flota.v1.PublishLogsResponse\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01(\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13\x66lota/v1/logs.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x81\x01\n\x0bLogSelector\x12\x13\n\x0bservice_ids\x18\x01 \x03(\t\x12\x10\n\x08task_ids\x18\x02 \x03(\t\x12\x14\n\x0cservice_name\x18\x03 \x01(\t\x12\r\n\x05stack\x18\x04 \x01(\t\x12\x11\n\ttask_name\x18\x05 \x01(\t\x12\x13\n\x0bonly_stacks\x18\x06 \x03(\t\"\xff\x02\n\nLogOptions\x12\x0e\n\x06\x66ollow\x18\x01 \x01(\x08\x12\x11\n\x04tail\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12$\n\x07streams\x18\x04 \x03(\x0e\x32\x13.flota.v1.LogStream\x12)\n\x05until\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06\x61\x63\x63\x65ss\x18\x06 \x01(\x08\x12\x10\n\x08\x61rchived\x18\x07 \x01(\x08\x12\x0c\n\x04text\x18\x08 \x01(\t\x12\x13\n\x0bignore_case\x18\t \x01(\x08\x12#\n\x06resume\x18\n \x01(\x0b\x32\x13.flota.v1.LogResume\x12\x11\n\tresumable\x18\x0b \x01(\x08\x12#\n\x06search\x18\x0c \x01(\x0b\x32\x13.flota.v1.LogSearch\x12\x15\n\rtail_in_range\x18\r \x01(\x08\x12\x10\n\x08previews\x18\x14 \x01(\x08\x42\x07\n\x05_tail\"H\n\tLogSearch\x12\r\n\x05texts\x18\x01 \x03(\t\x12\r\n\x05regex\x18\x02 \x01(\x08\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\r\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\r\"5\n\tLogResume\x12(\n\tpositions\x18\x01 \x03(\x0b\x32\x15.flota.v1.LogPosition\"o\n\x0bLogPosition\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12-\n\ttimestamp\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07ordinal\x18\x04 \x01(\r\"w\n\nLogContext\x12\x12\n\nservice_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07task_id\x18\x03 \x01(\t\x12\x14\n\x0cservice_name\x18\x04 \x01(\t\x12\x0c\n\x04slot\x18\x05 \x01(\x04\x12\x0f\n\x07resumed\x18\x06 \x01(\x08\"\xcb\x01\n\nLogMessage\x12%\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x14.flota.v1.LogContext\x12-\n\ttimestamp\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12#\n\x06stream\x18\x03 \x01(\x0e\x32\x13.flota.v1.LogStream\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0f\n\x07ordinal\x18\x05 \x01(\r\x12\x12\n\nunfinished\x18\x06 \x01(\x08\x12\x0f\n\x07preview\x18\x14 \x01(\x08\"x\n\x08LogBlock\x12%\n\x07sources\x18\x01 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\x16\n\x0esource_indexes\x18\x02 \x03(\r\x12\r\n\x05times\x18\x03 \x03(\x10\x12\x10\n\x08ordinals\x18\x04 \x03(\r\x12\x0c\n\x04\x64\x61ta\x18\x05 \x03(\x0c\"2\n\x0bLogProgress\x12\x11\n\tcaught_up\x18\x01 \x01(\x08\x12\x10\n\x08warnings\x18\x02 \x03(\t\"v\n\x14SubscribeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.LogOptions\x12\x0e\n\x06\x62locks\x18\x03 \x01(\x08\"\xf0\x01\n\x14SubscribeLogsMessage\x12&\n\x08messages\x18\x01 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\x10\n\x08warnings\x18\x02 \x03(\t\x12%\n\x06starts\x18\x03 \x03(\x0b\x32\x15.flota.v1.LogPosition\x12+\n\rmissing_nodes\x18\x04 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12!\n\x05\x62lock\x18\x05 \x01(\x0b\x32\x12.flota.v1.LogBlock\x12\'\n\x08progress\x18\x06 \x01(\x0b\x32\x15.flota.v1.LogProgress\"\x1c\n\x1aListenSubscriptionsRequest\"\x90\x01\n\x13SubscriptionMessage\x12\n\n\x02id\x18\x01 \x01(\t\x12\'\n\x08selector\x18\x02 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.LogOptions\x12\r\n\x05\x63lose\x18\x04 \x01(\x08\x12\x0e\n\x06\x62locks\x18\x05 \x01(\x08\"\xe5\x01\n\x12PublishLogsMessage\x12\x17\n\x0fsubscription_id\x18\x01 \x01(\t\x12&\n\x08messages\x18\x02 \x03(\x0b\x32\x14.flota.v1.LogMessage\x12\r\n\x05\x63lose\x18\x03 \x01(\x08\x12\x11\n\tcaught_up\x18\x04 \x01(\x08\x12\x10\n\x08has_logs\x18\x05 \x01(\x08\x12\x10\n\x08warnings\x18\x06 \x03(\t\x12%\n\x06starts\x18\x07 \x03(\x0b\x32\x15.flota.v1.LogPosition\x12!\n\x05\x62lock\x18\x08 \x01(\x0b\x32\x12.flota.v1.LogBlock\"\x15\n\x13PublishLogsResponse\";\n\x10PurgeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\"T\n\x14PurgeNodeLogsRequest\x12\'\n\x08selector\x18\x01 \x01(\x0b\x32\x15.flota.v1.LogSelector\x12\x13\n\x0bonly_stacks\x18\x02 \x03(\t\"\xda\x01\n\x11PurgeLogsResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x04\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x17\n\x0fof_other_stacks\x18\x03 \x01(\x04\x12\x14\n\x0cnot_archived\x18\x04 \x01(\x04\x12\x42\n\x0c\x66\x61iled_nodes\x18\x05 \x03(\x0b\x32,.flota.v1.PurgeLogsResponse.FailedNodesEntry\x1a\x32\n\x10\x46\x61iledNodesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"0\n\x17GetLogCollectorsRequest\x12\x15\n\rservice_names\x18\x01 \x03(\t\"\x93\x01\n\x0cLogCollector\x12\x0e\n\x06\x64river\x18\x01 \x01(\t\x12\x34\n\x07options\x18\x02 \x03(\x0b\x32#.flota.v1.LogCollector.OptionsEntry\x12\r\n\x05owner\x18\x03 \x01(\t\x1a.\n\x0cOptionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xad\x01\n\x18GetLogCollectorsResponse\x12\x46\n\ncollectors\x18\x01 \x03(\x0b\x32\x32.flota.v1.GetLogCollectorsResponse.CollectorsEntry\x1aI\n\x0f\x43ollectorsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12%\n\x05value\x18\x02 \x01(\x0b\x32\x16.flota.v1.LogCollector:\x02\x38\x01*U\n\tLogStream\x12\x1a\n\x16LOG_STREAM_UNSPECIFIED\x10\x00\x12\x15\n\x11LOG_STREAM_STDOUT\x10\x01\x12\x15\n\x11LOG_STREAM_STDERR\x10\x02\x32\x65\n\x04Logs\x12]\n\rSubscribeLogs\x12\x1e.flota.v1.SubscribeLogsRequest\x1a\x1e.flota.v1.SubscribeLogsMessage\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x32\xb6\x02\n\tLogBroker\x12\x65\n\x10GetLogCollectors\x12!.flota.v1.GetLogCollectorsRequest\x1a\".flota.v1.GetLogCollectorsResponse\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01\x12h\n\x13ListenSubscriptions\x12$.flota.v1.ListenSubscriptionsRequest\x1a\x1d.flota.v1.SubscriptionMessage\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01\x30\x01\x12X\n\x0bPublishLogs\x12\x1c.flota.v1.PublishLogsMessage\x1a\x1d.flota.v1.PublishLogsResponse\"\n\x8a\xc9\x18\x06\n\x02\x01\x02\x10\x01(\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,8 +47,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOGBROKER'].methods_by_name['ListenSubscriptions']._serialized_options = b'\212\311\030\006\n\002\001\002\020\001'
   _globals['_LOGBROKER'].methods_by_name['PublishLogs']._loaded_options = None
   _globals['_LOGBROKER'].methods_by_name['PublishLogs']._serialized_options = b'\212\311\030\006\n\002\001\002\020\001'
-  _globals['_LOGSTREAM']._serialized_start=2570
-  _globals['_LOGSTREAM']._serialized_end=2655
+  _globals['_LOGSTREAM']._serialized_start=2887
+  _globals['_LOGSTREAM']._serialized_end=2972
   _globals['_LOGSELECTOR']._serialized_start=88
   _globals['_LOGSELECTOR']._serialized_end=217
   _globals['_LOGOPTIONS']._serialized_start=220
@@ -63,38 +63,42 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOGCONTEXT']._serialized_end=966
   _globals['_LOGMESSAGE']._serialized_start=969
   _globals['_LOGMESSAGE']._serialized_end=1172
-  _globals['_SUBSCRIBELOGSREQUEST']._serialized_start=1174
-  _globals['_SUBSCRIBELOGSREQUEST']._serialized_end=1276
-  _globals['_SUBSCRIBELOGSMESSAGE']._serialized_start=1279
-  _globals['_SUBSCRIBELOGSMESSAGE']._serialized_end=1443
-  _globals['_LISTENSUBSCRIPTIONSREQUEST']._serialized_start=1445
-  _globals['_LISTENSUBSCRIPTIONSREQUEST']._serialized_end=1473
-  _globals['_SUBSCRIPTIONMESSAGE']._serialized_start=1476
-  _globals['_SUBSCRIPTIONMESSAGE']._serialized_end=1604
-  _globals['_PUBLISHLOGSMESSAGE']._serialized_start=1607
-  _globals['_PUBLISHLOGSMESSAGE']._serialized_end=1801
-  _globals['_PUBLISHLOGSRESPONSE']._serialized_start=1803
-  _globals['_PUBLISHLOGSRESPONSE']._serialized_end=1824
-  _globals['_PURGELOGSREQUEST']._serialized_start=1826
-  _globals['_PURGELOGSREQUEST']._serialized_end=1885
-  _globals['_PURGENODELOGSREQUEST']._serialized_start=1887
-  _globals['_PURGENODELOGSREQUEST']._serialized_end=1971
-  _globals['_PURGELOGSRESPONSE']._serialized_start=1974
-  _globals['_PURGELOGSRESPONSE']._serialized_end=2192
-  _globals['_PURGELOGSRESPONSE_FAILEDNODESENTRY']._serialized_start=2142
-  _globals['_PURGELOGSRESPONSE_FAILEDNODESENTRY']._serialized_end=2192
-  _globals['_GETLOGCOLLECTORSREQUEST']._serialized_start=2194
-  _globals['_GETLOGCOLLECTORSREQUEST']._serialized_end=2242
-  _globals['_LOGCOLLECTOR']._serialized_start=2245
-  _globals['_LOGCOLLECTOR']._serialized_end=2392
-  _globals['_LOGCOLLECTOR_OPTIONSENTRY']._serialized_start=2346
-  _globals['_LOGCOLLECTOR_OPTIONSENTRY']._serialized_end=2392
-  _globals['_GETLOGCOLLECTORSRESPONSE']._serialized_start=2395
-  _globals['_GETLOGCOLLECTORSRESPONSE']._serialized_end=2568
-  _globals['_GETLOGCOLLECTORSRESPONSE_COLLECTORSENTRY']._serialized_start=2495
-  _globals['_GETLOGCOLLECTORSRESPONSE_COLLECTORSENTRY']._serialized_end=2568
-  _globals['_LOGS']._serialized_start=2657
-  _globals['_LOGS']._serialized_end=2758
-  _globals['_LOGBROKER']._serialized_start=2761
-  _globals['_LOGBROKER']._serialized_end=3071
+  _globals['_LOGBLOCK']._serialized_start=1174
+  _globals['_LOGBLOCK']._serialized_end=1294
+  _globals['_LOGPROGRESS']._serialized_start=1296
+  _globals['_LOGPROGRESS']._serialized_end=1346
+  _globals['_SUBSCRIBELOGSREQUEST']._serialized_start=1348
+  _globals['_SUBSCRIBELOGSREQUEST']._serialized_end=1466
+  _globals['_SUBSCRIBELOGSMESSAGE']._serialized_start=1469
+  _globals['_SUBSCRIBELOGSMESSAGE']._serialized_end=1709
+  _globals['_LISTENSUBSCRIPTIONSREQUEST']._serialized_start=1711
+  _globals['_LISTENSUBSCRIPTIONSREQUEST']._serialized_end=1739
+  _globals['_SUBSCRIPTIONMESSAGE']._serialized_start=1742
+  _globals['_SUBSCRIPTIONMESSAGE']._serialized_end=1886
+  _globals['_PUBLISHLOGSMESSAGE']._serialized_start=1889
+  _globals['_PUBLISHLOGSMESSAGE']._serialized_end=2118
+  _globals['_PUBLISHLOGSRESPONSE']._serialized_start=2120
+  _globals['_PUBLISHLOGSRESPONSE']._serialized_end=2141
+  _globals['_PURGELOGSREQUEST']._serialized_start=2143
+  _globals['_PURGELOGSREQUEST']._serialized_end=2202
+  _globals['_PURGENODELOGSREQUEST']._serialized_start=2204
+  _globals['_PURGENODELOGSREQUEST']._serialized_end=2288
+  _globals['_PURGELOGSRESPONSE']._serialized_start=2291
+  _globals['_PURGELOGSRESPONSE']._serialized_end=2509
+  _globals['_PURGELOGSRESPONSE_FAILEDNODESENTRY']._serialized_start=2459
+  _globals['_PURGELOGSRESPONSE_FAILEDNODESENTRY']._serialized_end=2509
+  _globals['_GETLOGCOLLECTORSREQUEST']._serialized_start=2511
+  _globals['_GETLOGCOLLECTORSREQUEST']._serialized_end=2559
+  _globals['_LOGCOLLECTOR']._serialized_start=2562
+  _globals['_LOGCOLLECTOR']._serialized_end=2709
+  _globals['_LOGCOLLECTOR_OPTIONSENTRY']._serialized_start=2663
+  _globals['_LOGCOLLECTOR_OPTIONSENTRY']._serialized_end=2709
+  _globals['_GETLOGCOLLECTORSRESPONSE']._serialized_start=2712
+  _globals['_GETLOGCOLLECTORSRESPONSE']._serialized_end=2885
+  _globals['_GETLOGCOLLECTORSRESPONSE_COLLECTORSENTRY']._serialized_start=2812
+  _globals['_GETLOGCOLLECTORSRESPONSE_COLLECTORSENTRY']._serialized_end=2885
+  _globals['_LOGS']._serialized_start=2974
+  _globals['_LOGS']._serialized_end=3075
+  _globals['_LOGBROKER']._serialized_start=3078
+  _globals['_LOGBROKER']._serialized_end=3388
 # @@protoc_insertion_point(module_scope)

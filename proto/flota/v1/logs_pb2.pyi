@@ -107,7 +107,7 @@ class LogOptions(_message.Message):
     archived: _builtins.bool
     """Include the logs of removed tasks, which requires querying all nodes."""
     text: _builtins.str
-    """Only lines that contain this text, each in one message; `tail` counts these."""
+    """Only lines that contain this text, each in one message; `tail` counts these. Searches ignore escape codes."""
     ignore_case: _builtins.bool
     """`text` matches ASCII letters of either case, and `search` all letters."""
     resumable: _builtins.bool
@@ -335,11 +335,84 @@ class LogMessage(_message.Message):
 Global___LogMessage: _TypeAlias = LogMessage  # noqa: Y015
 
 @_typing.final
+class LogBlock(_message.Message):
+    """LogBlock holds a sequence of LogMessages as columns of equal length, which is much cheaper to pass on."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCES_FIELD_NUMBER: _builtins.int
+    SOURCE_INDEXES_FIELD_NUMBER: _builtins.int
+    TIMES_FIELD_NUMBER: _builtins.int
+    ORDINALS_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogMessage]:
+        """The distinct messages without timestamp, data and ordinal. This is no column: `source_indexes` refers to it."""
+
+    @_builtins.property
+    def source_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def times(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Nanoseconds since 1970."""
+
+    @_builtins.property
+    def ordinals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def data(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        sources: _abc.Iterable[Global___LogMessage] | None = ...,
+        source_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        times: _abc.Iterable[_builtins.int] | None = ...,
+        ordinals: _abc.Iterable[_builtins.int] | None = ...,
+        data: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "ordinals", b"ordinals", "source_indexes", b"source_indexes", "sources", b"sources", "times", b"times"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogBlock: _TypeAlias = LogBlock  # noqa: Y015
+
+@_typing.final
+class LogProgress(_message.Message):
+    """LogProgress is the state of a followed log after the lines of the same message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUGHT_UP_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    caught_up: _builtins.bool
+    """Every reachable node has sent the lines that existed when the subscription began."""
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The warnings that still hold. A node's warnings end when it returns."""
+
+    def __init__(
+        self,
+        *,
+        caught_up: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LogProgress: _TypeAlias = LogProgress  # noqa: Y015
+
+@_typing.final
 class SubscribeLogsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SELECTOR_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    blocks: _builtins.bool
+    """The subscriber also reads SubscribeLogsMessage.block and .progress. A leader below feature level 13 sends neither."""
     @_builtins.property
     def selector(self) -> Global___LogSelector: ...
     @_builtins.property
@@ -349,10 +422,11 @@ class SubscribeLogsRequest(_message.Message):
         *,
         selector: Global___LogSelector | None = ...,
         options: Global___LogOptions | None = ...,
+        blocks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "selector", b"selector"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "selector", b"selector"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "options", b"options", "selector", b"selector"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -366,6 +440,8 @@ class SubscribeLogsMessage(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     STARTS_FIELD_NUMBER: _builtins.int
     MISSING_NODES_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogMessage]:
         """Existing lines are merged by time across all tasks and nodes. Later lines are sent as they arrive. Each task's
@@ -386,6 +462,14 @@ class SubscribeLogsMessage(_message.Message):
         context of a selected task. With follow, a node that returns within seconds gets none.
         """
 
+    @_builtins.property
+    def block(self) -> Global___LogBlock:
+        """Instead of `messages`, if the request has `blocks`."""
+
+    @_builtins.property
+    def progress(self) -> Global___LogProgress:
+        """With follow and `blocks`, whenever it changes."""
+
     def __init__(
         self,
         *,
@@ -393,10 +477,12 @@ class SubscribeLogsMessage(_message.Message):
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         starts: _abc.Iterable[Global___LogPosition] | None = ...,
         missing_nodes: _abc.Iterable[Global___LogMessage] | None = ...,
+        block: Global___LogBlock | None = ...,
+        progress: Global___LogProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages", "missing_nodes", b"missing_nodes", "starts", b"starts", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "messages", b"messages", "missing_nodes", b"missing_nodes", "progress", b"progress", "starts", b"starts", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -425,12 +511,15 @@ class SubscriptionMessage(_message.Message):
     SELECTOR_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     CLOSE_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The same id may be sent again, with `resume`, after the worker's connection broke, or after it closed the
     subscription and there is more to follow. The worker then restarts the subscription with these options.
     """
     close: _builtins.bool
     """The subscriber has disconnected. Only the id is set."""
+    blocks: _builtins.bool
+    """The leader also reads PublishLogsMessage.block. This is not in LogOptions, which an older leader passes on unread."""
     @_builtins.property
     def selector(self) -> Global___LogSelector: ...
     @_builtins.property
@@ -442,10 +531,11 @@ class SubscriptionMessage(_message.Message):
         selector: Global___LogSelector | None = ...,
         options: Global___LogOptions | None = ...,
         close: _builtins.bool = ...,
+        blocks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options", "selector", b"selector"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["close", b"close", "id", b"id", "options", b"options", "selector", b"selector"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "close", b"close", "id", b"id", "options", b"options", "selector", b"selector"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -466,6 +556,7 @@ class PublishLogsMessage(_message.Message):
     HAS_LOGS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     STARTS_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
     subscription_id: _builtins.str
     close: _builtins.bool
     """The node has finished. Without follow, it has sent all its lines, possibly none. With follow, no task is left that
@@ -489,6 +580,10 @@ class PublishLogsMessage(_message.Message):
     def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogPosition]:
         """As in SubscribeLogsMessage."""
 
+    @_builtins.property
+    def block(self) -> Global___LogBlock:
+        """Instead of `messages`, if the subscription has `blocks`."""
+
     def __init__(
         self,
         *,
@@ -499,10 +594,11 @@ class PublishLogsMessage(_message.Message):
         has_logs: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         starts: _abc.Iterable[Global___LogPosition] | None = ...,
+        block: Global___LogBlock | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["block", b"block"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "close", b"close", "has_logs", b"has_logs", "messages", b"messages", "starts", b"starts", "subscription_id", b"subscription_id", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "caught_up", b"caught_up", "close", b"close", "has_logs", b"has_logs", "messages", b"messages", "starts", b"starts", "subscription_id", b"subscription_id", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ from flota.manager.logbroker import subscription
 from flota.manager.logbroker.subscription import MAX_MESSAGE
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable, error_from
+from flota.specs.log_lines import line_of, pack, unpack
 from flota.v1.logs_pb2 import (
     GetLogCollectorsRequest,
     ListenSubscriptionsRequest,
@@ -426,6 +427,56 @@ async def test_a_subscriber_that_does_not_read_applies_backpressure_to_workers(s
         lines += len(message.messages)
     await pouring
     assert lines == 18_000
+
+
+async def test_blocks_and_messages_are_merged_and_sent_in_the_form_that_the_subscriber_reads(
+    scene: LoggingService,
+) -> None:
+    one, two = await scene.worker("w1"), await scene.worker("w2")
+    channel = node_channel(scene.swarm.identity("m9", MANAGER), scene.swarm.address)
+    async with channel:
+        for count, blocks in enumerate((False, True), 1):
+            subscriber = Subscriber(channel, SubscribeLogsRequest(selector={"service_ids": ["web"]}, blocks=blocks))
+            asked = await one.question(count)
+            message = PublishLogsMessage(subscription_id=asked.id, close=True)
+            own = [line("t1", "1", at=1), line("t2", "forged", at=1), line("t1", "3", at=3)]
+            pack(list(map(line_of, own)), message, as_block=asked.blocks)
+            first, second = Publication(one, asked.id), Publication(two, (await two.question(count)).id)
+            await first.call.write(message)
+            await second.send(line("t2", "2", at=2), close=True)
+            await subscriber.end()
+            got = [(source.node_id, data) for batch in subscriber.messages for source, _, _, data in unpack(batch)]
+            assert got == [("w1", b"1"), ("w2", b"2"), ("w1", b"3")]
+            assert subscriber.lines == ([] if blocks else ["1", "2", "3"])
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        {"sources": [{}], "source_indexes": [0], "data": [b"no time"]},
+        {"source_indexes": [0], "times": [1], "ordinals": [1], "data": [b"no source"]},
+        {"sources": [{"context": {"service_name": "x" * 2000}}]},
+    ],
+)
+async def test_a_malformed_block_is_refused(scene: LoggingService, block: dict[str, Any]) -> None:
+    one = await scene.worker("w1")
+    scene.subscribe([], ["t1"])
+    publication = Publication(one, id := (await one.question()).id)
+    await publication.call.write(PublishLogsMessage(subscription_id=id, block=block))
+    with pytest.raises(InvalidArgument):
+        await publication.finish()
+
+
+async def test_the_warning_of_a_down_node_ends_although_its_stream_never_broke(scene: LoggingService) -> None:
+    one = await scene.worker("w1")
+    async with node_channel(scene.swarm.identity("m9", MANAGER), scene.swarm.address) as channel:
+        request = SubscribeLogsRequest(selector={"task_ids": ["t1"]}, options={"follow": True}, blocks=True)
+        call = LogsStub(channel).SubscribeLogs(request, timeout=TIMEOUT)
+        await one.question()
+        for state, count in ((NodeState.NODE_STATE_DOWN, 1), (NodeState.NODE_STATE_READY, 0)) * 2:
+            await scene.swarm.change("w1", lambda node, state=state: setattr(node.status, "state", state), "nodes")
+            message = await call.read()
+            assert (message.HasField("progress"), len(message.progress.warnings)) == (True, count)
 
 
 async def test_a_worker_can_publish_only_the_requested_logs_of_its_own_tasks(scene: LoggingService) -> None:

@@ -167,7 +167,7 @@ async def test_many_logs_are_merged_with_few_of_them_open(archive: Archive) -> N
     while not reader.finished:
         reader._step()
         assert len(os.listdir("/proc/self/fd")) < before + 5
-        times += [message.timestamp.ToNanoseconds() for message in merging.merged([reader])]
+        times += [time for _, time, _, _ in merging.merged([reader])]
     assert (len(times), times) == (300, sorted(times))
 
 

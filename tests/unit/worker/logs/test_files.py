@@ -229,5 +229,5 @@ def test_without_follow_a_reader_does_not_chase_a_task_that_keeps_writing(conmon
     seconds, nanoseconds = divmod(time.time_ns(), 10**9)
     conmon.raw(f"{time.strftime('%FT%T', time.gmtime(seconds))}.{nanoseconds:09}+00:00 stdout F new\n".encode())
     reader.read_part()
-    assert ([message.data.decode().strip() for message in merged([reader])], reader.finished) == (expected, not follow)
+    assert ([data.decode().strip() for *_, data in merged([reader])], reader.finished) == (expected, not follow)
     reader.close()

@@ -8,6 +8,7 @@ import pytest
 
 from flota.rpc.channels import node_channel
 from flota.specs.log_cursor import LogCursor
+from flota.specs.log_lines import line_of
 from flota.v1.logs_pb2 import LogOptions, LogStream, SubscribeLogsRequest
 from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.types_pb2 import TaskState
@@ -264,7 +265,9 @@ async def test_a_subscriber_resumes_at_each_tasks_position(scene: PublishingWork
     async def new_lines() -> list[bytes]:
         request = SubscribeLogsRequest(selector={"service_ids": ["web"]}, options=cursor.options())
         await (subscriber := Subscriber(scene.person, request, True)).end()
-        return sorted(one.data for batch in subscriber.messages for one in batch.messages if cursor.advance(one))
+        return sorted(
+            one.data for batch in subscriber.messages for one in batch.messages if cursor.advance([line_of(one)])
+        )
 
     ahead.lines = 600_000
     ahead.write("a")
@@ -296,7 +299,7 @@ async def test_a_subscriber_resumes_among_lines_with_the_same_timestamp(scene: P
     expected = [message.data for message in await read()]
     for _ in range(8):
         # Each stream breaks after one line.
-        received += [message.data for message in (await read())[:1] if cursor.advance(message)]
+        received += [message.data for message in (await read())[:1] if cursor.advance([line_of(message)])]
     assert received == expected
 
 
@@ -313,9 +316,13 @@ async def test_a_resumed_tail_has_the_requested_lines_of_each_task(scene: Publis
         return [message for batch in subscriber.messages for message in batch.messages]
 
     # Only one line arrives before the stream breaks.
-    assert cursor.advance(next(message for message in await read() if message.data == b"b2\n"))
+    assert cursor.advance([line_of(message) for message in await read() if message.data == b"b2\n"])
     busy.write("b4")
-    assert [message.data for message in await read() if cursor.advance(message)] == [b"q2\n", b"q3\n", b"b3\n"]
+    assert [message.data for message in await read() if cursor.advance([line_of(message)])] == [
+        b"q2\n",
+        b"q3\n",
+        b"b3\n",
+    ]
 
 
 async def test_a_tail_of_zero_gets_the_lines_written_during_a_reconnect(scene: PublishingWorker, monkeypatch) -> None:

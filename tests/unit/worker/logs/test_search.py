@@ -22,7 +22,7 @@ def search(path: Path, text: str = "", after: Position | None = None, parser=Par
     lines = []
     while not reader.finished:
         reader.read_part()
-        lines += [message.data.decode() for message in merged([reader])]
+        lines += [data.decode() for *_, data in merged([reader])]
     reader.close()
     return lines
 
@@ -85,6 +85,31 @@ def test_several_texts_and_patterns(
     log.write("axb", "a.b", "status 503\r", "ÉCHEC", "a" * 100 + "!")
     lines = search(log.path, search={"texts": texts, "regex": regex}, ignore_case=ignore_case)
     assert [line.strip() for line in lines] == found
+
+
+COLOURED = [
+    "\x1b[31mERROR\x1b[0m: disk",
+    "\x1b[1mERROR\x1b(B\x1b[m\x0f: disk",
+    "\x1b]8;;x\x07ERROR\x1b]8;;\x1b\\: disk",
+]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"text": "ERROR: disk"},
+        {"text": "error: disk", "ignore_case": True},
+        {"search": {"texts": ["^ERROR: disk$"], "regex": True}},
+        {"search": {"texts": ["ärger", "error: disk"]}, "ignore_case": True},
+    ],
+)
+def test_a_search_ignores_escape_codes_and_the_lines_keep_them(tmp_path: Path, options: dict) -> None:
+    log = Conmon(tmp_path / "log")
+    log.write(*COLOURED, "\x1b[31mERROR\x1b[0m: net", "ERROR[0m: disk")
+    log.write("ERROR\x1b[", mark="P")
+    log.write("0m: disk")
+    assert search(log.path, **options) == [f"{line}\n" for line in (*COLOURED, "ERROR\x1b[0m: disk")]
+    assert search(log.path, "31m") == []
 
 
 def test_an_access_log_is_searched_within_its_service(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from flota.specs.line_breaks import LineBreaks, Previews
 from flota.specs.log_cursor import position_of
+from flota.specs.log_lines import line_of, message_of, unpack
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs import merging
 from flota.worker.logs.changes import Changes
@@ -33,8 +34,12 @@ def read(conmon, *, ended=True, after=None, **options):
             reader.end()
         while reader.needs_more:
             reader.read_part()
-            messages += merged([reader])
+            messages += map(message_of, merged([reader]))
     return messages
+
+
+def source(message):
+    return line_of(message)[0]
 
 
 def data(conmon, **options):
@@ -75,7 +80,7 @@ def test_a_slow_line_that_grows_during_the_request(tmp_path, monkeypatch, began_
 def test_only_another_tasks_output_ends_a_running_tasks_line(conmon, ended, next_task, added):
     following, *_, unfinished = read(conmon, ended=ended)
     following.context.task_id = next_task
-    assert list(map(LineBreaks().before, [unfinished, following, following])) == [b"", added, b""]
+    assert list(map(LineBreaks().before, map(source, [unfinished, following, following]))) == [b"", added, b""]
 
 
 @pytest.mark.parametrize(("part", "count"), [("x" * 8000, 140), ("\r10%" * 2000, 4)], ids=["text", "progress"])
@@ -98,11 +103,11 @@ FOLLOWING = {"ended": False, "follow": True, "previews": True}
 def test_a_follower_writes_each_part_of_a_slow_line_once_even_if_it_reconnects(conmon):
     previews = Previews()
     *_, last = read(conmon, **FOLLOWING)
-    assert previews.remainder(last, last.data) == b"no end"
+    assert previews.remainder(source(last), last.data) == b"no end"
     for mark, written in (("P", b"."), ("F", b".\n")):
         conmon.write(".", mark=mark)
         (last,) = read(conmon, after=position_of(last), **FOLLOWING)
-        assert previews.remainder(last, last.data) == written
+        assert previews.remainder(source(last), last.data) == written
     assert (last.data, last.preview) == (b"no end..\n", False)
 
 
@@ -111,7 +116,7 @@ def test_a_line_is_repeated_as_a_whole_if_another_task_interrupts_its_preview(co
     other.context.task_id = "u"
     conmon.write("!")
     previews = Previews()
-    written = [previews.remainder(message, message.data) for message in (preview, other, read(conmon)[-1])]
+    written = [previews.remainder(source(message), message.data) for message in (preview, other, read(conmon)[-1])]
     assert b"".join(written) == b"no end\nfirst\nno end!\n"
 
 
@@ -125,10 +130,12 @@ def test_a_line_that_a_buffer_has_cut_gets_no_preview(conmon):
 async def test_a_prompt_appears_without_further_output(conmon, monkeypatch):
     monkeypatch.setattr(merging, "wall_time_ns", lambda: BEGIN + 10**9)
     log = TaskLog("t", "s", conmon.path, ended=False)
-    async with aclosing(follow(Changes(), lambda: log, LogOptions(follow=True, previews=True))) as batches:
-        assert [message.data for message in await anext(batches)] == LINES[:-1]
+    async with aclosing(
+        follow(Changes(), lambda: log, LogOptions(follow=True, previews=True), as_blocks=True)
+    ) as batches:
+        assert [data for *_, data in unpack(await anext(batches))] == LINES[:-1]
         asyncio.get_running_loop().call_later(0.1, monkeypatch.undo)
-        assert [message.data for message in await anext(batches)] == [b"no end"]
+        assert [data for *_, data in unpack(await anext(batches))] == [b"no end"]
 
 
 @pytest.mark.parametrize("follow", [False, True])
@@ -141,4 +148,4 @@ def test_the_tail_of_a_busy_task_has_the_requested_length(conmon, monkeypatch, f
         reader.read_part()
         conmon.raw(b"\n")
         reader.read_part()
-        assert b"".join(message.data for message in merged([reader])) == (b"c\nd\ne\n" if follow else b"c\nd\n")
+        assert b"".join(data for *_, data in merged([reader])) == (b"c\nd\ne\n" if follow else b"c\nd\n")
