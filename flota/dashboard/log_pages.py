@@ -7,79 +7,92 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import grpc
 from aiohttp import web
 
 from flota.base.wall_time import wall_time
-from flota.client.formatting import seconds_of
-from flota.client.logs import LineSink, follow, select_by_name
+from flota.client.logs import BatchSink, follow, select_by_name
 from flota.client.summaries import display_name
 from flota.dashboard import services
 from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, open_stream, segment, session_of, show, tell
 from flota.dashboard.periods import time_parameter
 from flota.model.task_states import slot_name
-from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogSelector, LogStream
+from flota.specs.log_lines import Line, Source, source_of, sources_of, stamp
+from flota.specs.log_search import set_search, without_escape_codes
+from flota.v1.logs_pb2 import LogOptions, LogProgress, LogSelector, LogStream
 
 routes = web.RouteTableDef()
 
 # The number of buffered lines at which backpressure begins.
 _MAX_WAITING = 500
+# The characters of a line that the page shows.
 _LONGEST = 4000
 _TAIL = 100
 _SINCE = {"15m": 900, "1h": 3600, "24h": 86400, "7d": 7 * 86400}
 _MAX_NOTES = 100
 _MAX_CHOICES = 30
-_CODES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])|[\x00-\x08\x0b-\x1f\x7f]")
+_CONTROL_CHARACTERS = bytes({*range(0x20), 0x7F} - {*b"\t"})
 
 
 def plain(data: bytes) -> str:
     """A line as text, without escape codes, control characters and line end."""
-    return _CODES.sub("", data[: 4 * _LONGEST].decode("utf-8", "replace"))[:_LONGEST].rstrip("\n")
+    return without_escape_codes(data).translate(None, _CONTROL_CHARACTERS).decode(errors="replace")
 
 
-class Reader(LineSink):
-    """Buffers the log lines for one page."""
+class Reader(BatchSink):
+    """Buffers the log lines for one page, and keeps the state of its log."""
 
-    def __init__(self, names: Names) -> None:
+    def __init__(self, names: Names, tail: int) -> None:
+        """`tail` is the number of lines that were requested of each task; 0 = all."""
         super().__init__()
         self._task_names = names
-        self.lines: list[tuple[float, str, str, str, str]] = []
-        self.notes: list[str] = []
+        self._tail = tail
+        self._counts = Counter[str]()
+        # (time, task, node, stream, text, the number of characters that are cut off)
+        self._lines: list[tuple[float, str, str, str, str, int]] = []
+        self._notes: list[str] = []
+        self.is_caught_up = False
         self.changed = asyncio.Event()
         self._has_space = asyncio.Event()
         self._has_space.set()
 
-    async def show_line(self, message: LogMessage, data: bytes) -> None:
-        """Buffer a line for the page."""
+    async def show_lines(self, lines: Sequence[Line]) -> None:
+        """Buffer lines for the page."""
+        if not lines:
+            return
         await self._has_space.wait()
-        context = message.context
-        task, node = self._task_names.of(context)
-        stream = "err" if message.stream == LogStream.LOG_STREAM_STDERR else "out"
-        self.lines.append((seconds_of(message.timestamp), task, node, stream, plain(data)))
-        if len(self.lines) >= _MAX_WAITING:
+        names = {source: self._task_names.of(source) for source in sources_of(lines)}
+        for source, time, _, data in lines:
+            stream, text = "err" if source.stream == LogStream.LOG_STREAM_STDERR else "out", plain(data)
+            self._lines.append((time / 1e9, *names[source], stream, text[:_LONGEST], max(0, len(text) - _LONGEST)))
+        if self._tail and not self.is_caught_up:
+            self._counts.update(source.task_id for source in map(source_of, lines))
+        if len(self._lines) >= _MAX_WAITING:
             self._has_space.clear()
-            self.changed.set()
+        self.changed.set()
 
     def warn(self, text: str) -> None:
         """Show a warning on the page."""
-        self.notes = [*self.notes, text][:_MAX_NOTES]
+        self._notes = list(dict.fromkeys([*self._notes, text]))[:_MAX_NOTES]
         self.changed.set()
 
-    def flush(self) -> None:
-        """Send the buffered lines."""
-        if self.lines:
-            self.changed.set()
+    def show_progress(self, progress: LogProgress) -> None:
+        """Keep only the warnings that still hold."""
+        self._notes = list(dict.fromkeys(progress.warnings))[:_MAX_NOTES]
+        self.is_caught_up |= progress.caught_up
+        self.changed.set()
 
-    def take(self) -> tuple[list[tuple[float, str, str, str, str]], list[str]]:
-        """Return and clear the buffered lines and warnings, which releases the backpressure."""
-        lines, notes = self.lines, self.notes
-        self.lines, self.notes = [], []
+    def take(self) -> dict[str, object]:
+        """Return the log's state, and remove and return the buffered lines, which releases the backpressure."""
+        lines, self._lines = self._lines, []
         self.changed.clear()
         self._has_space.set()
-        return lines, notes
+        reached_tail = self._tail if any(count >= self._tail for count in self._counts.values()) else 0
+        return {"lines": lines, "notes": self._notes, "caughtUp": self.is_caught_up, "reachedTail": reached_tail}
 
 
 class Names:
@@ -93,12 +106,12 @@ class Names:
         task = self._cluster.tables.tasks.get(task_id)
         return "" if task is None else display_name(task) if task.slot else task.service_annotations.name
 
-    def of(self, context: LogContext) -> tuple[str, str]:
+    def of(self, source: Source) -> tuple[str, str]:
         """The names of a line's task and node."""
-        archived = ".".join(filter(None, (context.service_name, slot_name(context.slot))))
-        node = self._cluster.tables.nodes.get(context.node_id)
-        hostname = node.description.hostname if node is not None else context.node_id[:12]
-        return self.of_task(context.task_id) or archived or context.task_id[:12], hostname
+        archived = ".".join(filter(None, (source.service_name, slot_name(source.slot))))
+        node = self._cluster.tables.nodes.get(source.node_id)
+        hostname = node.description.hostname if node is not None else source.node_id[:12]
+        return self.of_task(source.task_id) or archived or source.task_id[:12], hostname
 
 
 @routes.get("/services/{name}/logs")
@@ -140,10 +153,16 @@ def _form_values(query: Mapping[str, str]) -> dict[str, Any]:
     return {"q": query.get("q", ""), "since": since or "", "until": time_parameter(query, "until") or ""}
 
 
+def _search_text(query: Mapping[str, str]) -> str:
+    return query.get("q", "").strip()
+
+
 def _options(query: Mapping[str, str], is_live: bool) -> LogOptions:
     """Read the search text and the period. Raises HTTPBadRequest."""
     now = int(wall_time())
-    options = LogOptions(follow=is_live, text=query.get("q", "").strip(), ignore_case=True)
+    options = LogOptions(follow=is_live, ignore_case=True)
+    if text := _search_text(query):
+        set_search(options, [text])
     until = time_parameter(query, "until")
     if until is not None:
         options.until.FromSeconds(until)
@@ -155,7 +174,7 @@ def _options(query: Mapping[str, str], is_live: bool) -> LogOptions:
         options.since.FromSeconds(min(now, until or now) - _SINCE[query["since"]])
     elif (since := time_parameter(query, "since")) is not None:
         options.since.FromSeconds(since)
-    elif is_live and not options.text:
+    elif is_live and not text:
         options.tail = _TAIL
     return options
 
@@ -174,7 +193,7 @@ def _subscription(request: web.Request, *, is_live: bool = True) -> tuple[LogSel
         selector = select_by_name(query.get("name", ""), services.values())
     # To tail an existing service, its current tasks suffice. Other queries also need the logs of removed tasks.
     has_period = query.get("since") or query.get("until")
-    options.archived = bool(has_period or options.text or not selector.service_ids or not is_live)
+    options.archived = bool(has_period or _search_text(query) or not selector.service_ids or not is_live)
     return selector if options.archived else LogSelector(service_ids=selector.service_ids), options
 
 
@@ -187,7 +206,7 @@ async def lines(request: web.Request) -> web.StreamResponse:
     seconds.
     """
     selector, options = _subscription(request)
-    reader = Reader(Names(request))
+    reader = Reader(Names(request), options.tail)
     with open_stream(request) as response:
         await response.prepare(request)
         following = asyncio.create_task(follow(session_of(request), selector, options, reader))
@@ -199,10 +218,11 @@ async def lines(request: web.Request) -> web.StreamResponse:
                 except TimeoutError:
                     await response.write(b": here\n\n")
                     continue
-                new, notes = reader.take()
-                if new or notes:
-                    await tell(response, "lines", {"lines": new, "notes": notes})
-                if following.done():
+                # The last lines may arrive while the page is slow to take these.
+                is_over = following.done()
+                reader.is_caught_up |= is_over and not following.exception()
+                await tell(response, "lines", reader.take())
+                if is_over:
                     await tell(response, *_ending(following))
                     return response
         finally:
@@ -219,7 +239,7 @@ def _ending(following: asyncio.Task[None]) -> tuple[str, str]:
     return "end", str(error) if error is not None else "End of the log."
 
 
-class _Download(LineSink):
+class _Download(BatchSink):
     """Writes whole lines to a response. The response begins with the first line, so an early error gets a page."""
 
     def __init__(self, request: web.Request, response: web.StreamResponse) -> None:
@@ -228,16 +248,23 @@ class _Download(LineSink):
         self._response = response
         self.warnings: list[str] = []
 
-    async def show_line(self, message: LogMessage, data: bytes) -> None:
-        task, node = Names(self._request).of(message.context)
-        await self.send(f"{message.timestamp.ToJsonString()} {task}@{node} | {data.decode(errors='replace')}")
+    async def show_lines(self, lines: Sequence[Line]) -> None:
+        names = {source: "@".join(Names(self._request).of(source)) for source in sources_of(lines)}
+        await self.send([f"{_json_time(time)} {names[source]} | {plain(data)}" for source, time, _, data in lines])
 
     def warn(self, text: str) -> None:
         self.warnings = [*self.warnings, text][:_MAX_NOTES]
 
-    async def send(self, line: str) -> None:
-        await self._response.prepare(self._request)
-        await self._response.write(_CODES.sub("", line).rstrip("\n").encode() + b"\n")
+    async def send(self, lines: Sequence[str]) -> None:
+        if lines:
+            await self._response.prepare(self._request)
+            await self._response.write("\n".join([*lines, ""]).encode())
+
+
+def _json_time(time: int) -> str:
+    """Format a time as protobuf's JSON does, with 0, 3, 6 or 9 decimals."""
+    text = stamp(time).decode().removesuffix("Z")
+    return text.removesuffix("000").removesuffix("000").removesuffix(".000") + "Z"
 
 
 @routes.get("/lines/download")
@@ -260,6 +287,5 @@ async def download(request: web.Request) -> web.StreamResponse:
                 raise web.HTTPNotFound(text=f"No node has logs of {name}.") from None
             else:
                 raise
-        for warning in file.warnings:
-            await file.send(f"Warning: {warning}")
+        await file.send([f"Warning: {plain(warning.encode())}" for warning in file.warnings])
     return response

@@ -2,6 +2,8 @@
 "use strict";
 {
   const MAX_LINES = 5000;
+  // The rows that one frame adds, so that the tab keeps responding.
+  const FRAME_LINES = 200;
   // Seconds of log that a reconnect requests again, because lines from some nodes may have been delayed.
   const OVERLAP = 60;
   const LOST = "The connection is lost";
@@ -11,83 +13,121 @@
   const told = document.querySelector("#told");
   const hold = document.querySelector("#hold");
   const download = document.querySelector("#download");
-  let stream = null;
-  let waiting = [];
-  let timer = 0;
-  // The time of the last line of each task's streams.
-  let heard = new Map();
-  const source = ([, task, node, kind]) => `${task} ${node} ${kind}`;
   const missing = document.querySelector("#missing");
+  const older = document.querySelector("#older");
+  const clock = new Intl.DateTimeFormat([], { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
+  const calendar = new Intl.DateTimeFormat([], { month: "short", day: "numeric" });
+  let stream = null;
+  let timer = 0;
+  let frame = 0;
+  // The state of the current query. `waiting` holds the lines that have no row yet.
+  let log = null;
+  const source = ([, task, node, kind]) => `${task} ${node} ${kind}`;
   const { task, service } = box.dataset;
   const whose = () => (task ? { task } : service ? { service } : { name: filter.whose.value.trim() });
+  const isPaused = () => hold.getAttribute("aria-pressed") === "true";
+  const counted = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 
   function hue(name) {
     let sum = 0;
     for (const letter of name) sum = (sum * 31 + letter.charCodeAt(0)) % 9973;
     return `h${sum % 10}`;
   }
-  function marked(text, words) {
+  function element(tag, className, textContent) {
+    return Object.assign(document.createElement(tag), { className, textContent });
+  }
+  // The nodes have selected the lines. This only highlights the words, and folds case as they do.
+  function marked(text) {
     const span = document.createElement("span");
-    let rest = text;
-    for (let at; words && (at = rest.toLowerCase().indexOf(words)) >= 0; rest = rest.slice(at + words.length)) {
-      const mark = document.createElement("mark");
-      mark.textContent = rest.slice(at, at + words.length);
-      span.append(rest.slice(0, at), mark);
-    }
-    span.append(rest);
+    const pieces = log.pattern ? text.split(log.pattern) : [text];
+    span.append(...pieces.map((piece, index) => (index % 2 ? element("mark", "", piece) : piece)));
     return span;
   }
-  function row([at, task, node, kind, text], words) {
-    const line = document.createElement("li");
-    const time = document.createElement("time");
+  function row([at, task, node, kind, text, cut]) {
     const moment = new Date(at * 1000);
-    time.dateTime = moment.toISOString();
     const isToday = moment.toDateString() === new Date().toDateString();
-    const day = isToday ? "" : `${moment.toLocaleDateString([], { month: "short", day: "numeric" })} `;
-    time.textContent = day + moment.toLocaleTimeString([], { hour12: false });
-    const who = document.createElement("b");
-    who.className = hue(task);
-    who.textContent = task;
+    const time = element("time", "", (isToday ? "" : `${calendar.format(moment)} `) + clock.format(moment));
+    time.dateTime = moment.toISOString();
+    const who = element("b", hue(task), task);
     who.title = `on ${node}`;
-    line.className = kind;
-    line.append(time, who, marked(text, words));
+    const words = marked(text);
+    if (cut) words.append(element("em", "cut", ` … cut: Download has ${counted(cut, "more character")}`));
+    const line = element("li", kind, "");
+    line.append(time, who, words);
     return line;
   }
-  function say(text) {
-    const line = document.createElement("li");
-    line.className = "said";
-    line.textContent = text;
-    list.append(line);
+  function status() {
+    if (log.trouble) return `${log.trouble}; trying again…`;
+    if (isPaused()) return counted(log.waiting.length, "new line");
+    if (log.shown) return counted(log.shown, "line");
+    if (log.caughtUp) return log.words ? `No line contains “${log.words}”.` : "No lines.";
+    if (log.ending) return "";
+    return log.words ? `Searching for “${log.words}”…` : "Reading…";
   }
-  // Show a warning above the log, where new lines cannot scroll it away.
-  function warn(text) {
-    if ([...missing.children].some((shown) => shown.textContent === text)) return;
-    const note = document.createElement("p");
-    note.className = "problem-text";
-    note.textContent = text;
-    missing.append(note);
+  function leftOut() {
+    if (log.dropped) return `${counted(log.dropped, "older line")} left out: Download has them.`;
+    return log.tail ? `Only each task’s last ${log.tail} lines were read: choose a period for older ones.` : "";
   }
-  function show(lines) {
-    if (hold.getAttribute("aria-pressed") === "true") {
-      waiting = [...waiting, ...lines].slice(-MAX_LINES);
-      told.textContent = `${waiting.length} new lines`;
-      return;
+  // Screen readers announce each write to a status, so only a change is written.
+  function setText(node, text) {
+    if (node.textContent !== text) node.textContent = text;
+  }
+  function draw() {
+    frame = 0;
+    if (!isPaused()) {
+      const below = list.scrollHeight - list.scrollTop - list.clientHeight < 40;
+      const rows = log.waiting.splice(0, FRAME_LINES).map(row);
+      list.append(...rows);
+      log.shown += rows.length;
+      // Rows that are older than a dropped line go too, so that the page has no gap.
+      for (; log.shown > MAX_LINES || log.stale; log.shown--, log.dropped++) {
+        list.firstElementChild.remove();
+        log.stale = Math.max(0, log.stale - 1);
+      }
+      if (log.waiting.length) redraw();
+      else if (log.ending && !list.querySelector(".said")) list.append(element("li", "said", log.ending));
+      if (below) list.scrollTop = list.scrollHeight;
     }
-    const below = list.scrollHeight - list.scrollTop - list.clientHeight < 40;
-    const words = filter.q.value.trim().toLowerCase();
-    list.append(...lines.slice(-MAX_LINES).map((line) => row(line, words)));
-    while (list.childElementCount > MAX_LINES) list.firstElementChild.remove();
-    told.textContent = `${list.childElementCount} lines`;
-    if (below) list.scrollTop = list.scrollHeight;
+    setText(told, status());
+    setText(older, leftOut());
+    older.hidden = !older.textContent;
+  }
+  function redraw() {
+    frame ||= requestAnimationFrame(draw);
+  }
+  function receive({ lines, notes, caughtUp, reachedTail }, before) {
+    const fresh = lines.filter((line) => line[0] > (before.get(source(line)) ?? -1));
+    for (const line of fresh) log.heard.set(source(line), line[0]);
+    log.waiting = log.waiting.concat(fresh);
+    if (log.waiting.length > MAX_LINES) {
+      log.dropped += log.waiting.splice(0, log.waiting.length - MAX_LINES).length;
+      log.stale = log.shown;
+    }
+    log.caughtUp = caughtUp;
+    log.tail ||= reachedTail;
+    // Warnings stand above the log, where new lines cannot scroll them away.
+    if (missing.textContent !== notes.join("")) missing.replaceChildren(...notes.map((note) => element("p", "problem-text", note)));
+  }
+  // Keep the form's values in the address, for a reload and for a link.
+  function remember({ service, task, ...values }) {
+    const address = new URL(location);
+    for (const [key, value] of Object.entries(values)) {
+      if (value) address.searchParams.set(key, value);
+      else address.searchParams.delete(key);
+    }
+    history.replaceState(history.state, "", address);
   }
   function begin() {
-    list.replaceChildren();
-    missing.replaceChildren();
-    waiting = [];
-    heard = new Map();
+    for (const part of [list, missing]) part.replaceChildren();
+    older.hidden = true;
+    frame = cancelAnimationFrame(frame);
     const words = filter.q.value.trim();
+    const pattern = words && new RegExp(`(${words.replace(/[\\^$.*+?()[\]{}|/]/g, "\\$&")})`, "iu");
+    // `heard` has the time of the last line of each task's streams.
+    log = { words, pattern, waiting: [], shown: 0, stale: 0, dropped: 0, heard: new Map() };
     const until = filter.until.value && filter.until.validity.valid ? Date.parse(filter.until.value) / 1000 : "";
     const query = { ...whose(), q: words, since: filter.since.value, until };
+    remember(query);
     download.search = new URLSearchParams(query);
     download.hidden = query.name === "";
     if (query.name === "") {
@@ -96,43 +136,37 @@
       told.textContent = "Enter the name of a stack or service.";
       return;
     }
-    told.textContent = words ? `Searching for “${words}”…` : "Reading…";
+    redraw();
     connect(query);
   }
   // When the connection is lost, the lines stay on the page and the next connection resumes after them.
   function connect(query) {
     stream?.close();
-    const before = new Map(heard);
-    const after = heard.size ? { after: Math.floor(Math.max(...heard.values())) - OVERLAP } : {};
+    const before = new Map(log.heard);
+    const after = before.size ? { after: Math.floor(Math.max(...before.values())) - OVERLAP } : {};
     const mine = stream = new EventSource(`/lines?${new URLSearchParams({ ...query, ...after })}`);
+    const on = (name, handle) => mine.addEventListener(name, (event) => {
+      handle(event.data && JSON.parse(event.data));
+      redraw();
+    });
     const again = (why) => {
       mine.close();
-      told.textContent = `${why}; trying again…`;
+      log.trouble = why;
       setTimeout(() => { if (stream === mine) connect(query); }, 2000);
     };
-    mine.addEventListener("open", () => { if (told.textContent.startsWith(LOST)) told.textContent = "Reading…"; });
-    mine.addEventListener("lines", (event) => {
-      const { lines, notes } = JSON.parse(event.data);
-      const fresh = lines.filter((line) => line[0] > (before.get(source(line)) ?? -1));
-      for (const line of fresh) heard.set(source(line), line[0]);
-      show(fresh);
-      notes.forEach(warn);
-    });
-    mine.addEventListener("end", (event) => {
-      told.textContent = `${list.childElementCount} lines`;
-      say(JSON.parse(event.data));
-      mine.close();
-    });
-    mine.addEventListener("lost", (event) => again(`${LOST}: ${JSON.parse(event.data)}`));
-    mine.addEventListener("error", () => { again(LOST); reloadIfLoggedOut(); });
+    on("open", () => { log.trouble = ""; });
+    on("lines", (news) => receive(news, before));
+    on("end", (text) => { log.ending = text; mine.close(); });
+    on("lost", (why) => again(`${LOST}: ${why}`));
+    on("error", () => { again(LOST); reloadIfLoggedOut(); });
   }
   filter.addEventListener("input", () => { clearTimeout(timer); timer = setTimeout(begin, 250); });
   filter.addEventListener("submit", (event) => { event.preventDefault(); begin(); });
   hold.addEventListener("click", () => {
-    const on = hold.getAttribute("aria-pressed") !== "true";
+    const on = !isPaused();
     hold.setAttribute("aria-pressed", String(on));
     hold.textContent = on ? "Resume" : "Pause";
-    if (!on) { const lines = waiting; waiting = []; show(lines); }
+    if (stream) redraw();
   });
   addEventListener("pagehide", () => stream?.close());
   if (filter.until.dataset.seconds) {

@@ -3,9 +3,12 @@
 import asyncio
 import json
 import re
+from collections.abc import AsyncIterator
+from contextlib import aclosing
 
 import pytest
 
+from flota.cli.arguments.log_options import LogFlags
 from flota.client.errors import ClientError
 from flota.client.services import change
 from flota.dashboard import serving
@@ -217,6 +220,44 @@ async def test_logs_are_text_and_can_be_searched(site: Site) -> None:
     asked = site.daemon.logs.requests[0]
     assert (asked.options.text, asked.options.archived, asked.selector.service_name) == ("RED", True, "web")
     assert asked.options.ignore_case
+
+
+async def log_events(site: Site, query: str) -> AsyncIterator[dict]:
+    async with asyncio.timeout(30), site.client.get(site.url(f"/lines?{query}")) as answer:
+        async for raw in answer.content:
+            if raw.startswith(b"data:"):
+                yield json.loads(raw[5:])
+
+
+async def test_the_page_its_download_and_the_command_search_alike(site: Site) -> None:
+    for text in ("ärger", "error"):
+        site.daemon.logs.answers = [[SubscribeLogsMessage(warnings=["first answer"])], []]
+        async with aclosing(log_events(site, f"name=gone&q={text}")) as events:
+            await anext(events)
+        await site.get(f"/lines/download?name=gone&q={text}")
+        command = LogFlags(grep=(text,), ignore_case=True).request()
+        for asked in (request.options for request in site.daemon.logs.requests[-2:]):
+            assert (asked.text, asked.search, asked.ignore_case) == (command.text, command.search, True)
+            assert (asked.archived, asked.HasField("tail"), bool(asked.text)) == (True, False, text.isascii())
+
+
+async def test_the_log_page_learns_that_a_search_is_over_and_that_a_node_has_returned(site: Site) -> None:
+    lost = SubscribeLogsMessage(warnings=["w1 is down"], progress={"warnings": ["w1 is down"]})
+    returned = SubscribeLogsMessage(progress={"caught_up": True})
+    for answers, expected in (([lost], (False, ["w1 is down"])), ([lost, returned], (True, []))):
+        site.daemon.logs.answers = [answers]
+        async with aclosing(log_events(site, "name=gone&q=nothing")) as events:
+            await anext(told async for told in events if (told["caughtUp"], told["notes"]) == expected)
+
+
+@pytest.mark.parametrize(("count", "length", "reached_tail", "cut"), [(100, 4007, 100, 7), (99, 4000, 0, 0)])
+async def test_the_log_page_learns_what_is_left_out(site: Site, count, length, reached_tail, cut) -> None:
+    texts = ["\x1b[1mä" * length, *["short"] * (count - 1)]
+    lines = [LogMessage(context=LogContext(task_id="t1"), data=f"{text}\n".encode()) for text in texts]
+    site.daemon.logs.answers = [[SubscribeLogsMessage(messages=lines)]]
+    async with aclosing(log_events(site, "name=gone")) as events:
+        told = await anext(events)
+    assert (told["lines"][0][4:], told["reachedTail"]) == (["ä" * 4000, cut], reached_tail)
 
 
 async def test_logs_of_a_removed_service_are_found_by_name(site: Site) -> None:

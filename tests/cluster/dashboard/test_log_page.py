@@ -1,0 +1,67 @@
+"""The log page's script in Chromium, against the real dashboard and a leader whose logs the test writes."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from flota.v1.logs_pb2 import LogMessage, SubscribeLogsMessage
+from tests.cluster.dashboard.scene import chromium, dashboard, new_page
+from tests.unit.cli.daemon import Daemon
+
+pytestmark = [pytest.mark.xdist_group("browser"), pytest.mark.slow]
+
+TIMEOUT = 60_000
+COUNT_ROWS_OF_A_FRAME = """() => {
+    window.mostRows = 0;
+    const count = (changes) => changes.reduce((sum, change) => sum + change.addedNodes.length, 0);
+    new MutationObserver((changes) => { mostRows = Math.max(mostRows, count(changes)); })
+        .observe(document.querySelector("#lines"), { childList: true });
+}"""
+
+
+@pytest.fixture
+def daemon(tmp_path: Path) -> Iterator[Daemon]:
+    with Daemon(tmp_path) as daemon:
+        daemon.begin()
+        yield daemon
+
+
+def batch(*texts: str) -> SubscribeLogsMessage:
+    context = {"task_id": "t1", "service_name": "web", "slot": 1}
+    return SubscribeLogsMessage(messages=[LogMessage(context=context, data=f"{text}\n".encode()) for text in texts])
+
+
+def test_the_log_page_says_what_it_has_found_and_what_it_leaves_out(daemon: Daemon) -> None:
+    with dashboard(daemon.host) as link, chromium() as browser:
+        page = new_page(browser, link.partition("/enter")[0])
+        page.goto(link)
+        search_without_a_match(page, daemon)
+        show_a_long_log(page, daemon)
+        assert page.errors == []
+
+
+def search_without_a_match(page: Page, daemon: Daemon) -> None:
+    lost = SubscribeLogsMessage(warnings=["node w1 is down"], progress={"warnings": ["node w1 is down"]})
+    daemon.logs.answers = [[batch(*"x" * 100)], [lost], [lost, SubscribeLogsMessage(progress={"caught_up": True})]]
+    page.goto("/logs?name=web")
+    expect(page.locator("#older")).to_contain_text("Only each task\u2019s last 100 lines", timeout=TIMEOUT)
+    page.get_by_label("Search in the logs").fill("(nowhere")
+    expect(page.locator("#missing")).to_have_text("node w1 is down", timeout=TIMEOUT)
+    expect(page.locator("#told")).to_contain_text("Searching for")
+    page.reload()
+    expect(page.locator("#told")).to_have_text("No line contains “(nowhere”.", timeout=TIMEOUT)
+    expect(page.locator("#missing")).to_be_empty()
+    expect(page.locator("#older")).to_be_hidden()
+
+
+def show_a_long_log(page: Page, daemon: Daemon) -> None:
+    daemon.logs.answers = [[batch(*(f"Ärger {number}" for number in range(19_999)), "x" * 4001)]]
+    page.evaluate(COUNT_ROWS_OF_A_FRAME)
+    page.get_by_label("Search in the logs").fill("ärger")
+    expect(page.locator("#lines .cut")).to_contain_text("1 more character", timeout=TIMEOUT)
+    expect(page.locator("#lines li > span").first).to_have_text("Ärger 15000")
+    expect(page.locator("#lines mark").first).to_have_text("Ärger")
+    expect(page.locator("#older")).to_contain_text("15,000 older lines left out")
+    assert 0 < page.evaluate("() => mostRows") <= 500
