@@ -34,7 +34,8 @@ Certificate.certificate_chain Certificate.csr Cluster.data_path_port Cluster.int
 ExecResponse.stderr ExecResponse.stdout ExportResponse.data FollowSpec.variables_secret FollowStatus.checks_variables
 FollowStatus.content FollowStatus.env_file_values FollowStatus.unset_variables FollowStatus.variables_version
 FollowedStack.replaced_variables FormerMachine.data_path_address ForwardPart.data GetCallerResponse.root
-InspectImageResponse.configuration LogMessage.data NodeDescription.data_path_address PlainContainer.asked Process.values
+InspectImageResponse.configuration LogBlock.data LogMessage.data
+NodeDescription.data_path_address PlainContainer.asked Process.values
 RenewCertificateResponse.certificate RenewCertificateResponse.root RequiredSignature.public_key Rerun.data_services
 RootCa.certificate RootCa.cross_signed RootCa.former_certificate RootRotation.certificate RootRotation.cross_signed
 Service.as_given StackSource.variables TemplateLimits.exempt Texts.values
