@@ -39,6 +39,8 @@ _INTERNET_MTU = 1500
 KEEPALIVE = 25
 # Seconds between steps while a new peer is about to answer, and while a neighbour's handshake is unanswered.
 _SETTLING_PAUSE, _HANDSHAKE_PAUSE = 0.25, 0.5
+# Seconds that WireGuard waits between two handshake initiations (its paper, section 6.1).
+_REKEY_TIMEOUT = 5.0
 # A step reads every peer, so the seconds between idle steps grow with the number of neighbours, within these limits.
 _PAUSE_PER_NEIGHBOUR, _MIN_PAUSE, _MAX_PAUSE = 0.1, 1.5, 10.0
 # The number of neighbours at which a node knocks (knocks.py). One of them may be down.
@@ -79,6 +81,7 @@ class _Link:
     sent: int = 0
     # Since when this node has tried to begin a session without hearing anything.
     unanswered_since: float = math.inf
+    last_sent: float = -math.inf
     last_received: float = -math.inf
     endpoints: tuple[str, ...] = ()
     attempts: int = 0
@@ -165,9 +168,14 @@ class Links:
             grown = one.received - link.received
             if grown > 0 and grown not in _ONLY_ATTEMPTS and one.handshake_age < SESSION_LIFE:
                 link.last_received, link.last_endpoint = now, one.endpoint
+            if one.sent > link.sent:
+                link.last_sent = now
             if one.handshake_age < SESSION_LIFE:
                 link.unanswered_since = math.inf
-            elif one.sent > link.sent and (grown > 0 or link.unanswered_since == math.inf):
+            elif link.unanswered_since == math.inf:
+                # An attempt to renew a session also delays the first handshake after the session has expired.
+                link.unanswered_since = now if now - link.last_sent < _REKEY_TIMEOUT else math.inf
+            elif one.sent > link.sent and grown > 0:
                 link.unanswered_since = now
             link.received, link.sent = one.received, one.sent
 
@@ -209,6 +217,7 @@ class Links:
             self._greeted.append(peer.id)
         if anew:
             link.received, link.sent, link.unanswered_since, link.tried = 0, 0, math.inf, now
+            link.last_sent = -math.inf
         elif observed is not None and observed.allowed == allowed:
             if (observed.keepalive, link.endpoints) == (keepalive, (endpoint,)):
                 return []
@@ -216,6 +225,10 @@ class Links:
             allowed = frozenset()
         link.endpoints = (endpoint,)
         return [Setting(peer.key.public_key, allowed, endpoint, anew, keepalive)]
+
+    @property
+    def has_neighbours(self) -> bool:
+        return bool(self._neighbours)
 
     def probed(self) -> list[str]:
         """Return the nodes to probe after the last `settings` were applied."""

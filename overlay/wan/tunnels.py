@@ -15,7 +15,7 @@ from flota.model.networks.node_reach import tunnel_address_of
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.underlay import Underlay
-from flota.overlay.errors import OverlayError
+from flota.overlay.errors import KernelRefused, OverlayError
 from flota.overlay.kernel.own_addresses import ELSEWHERE, source_toward
 from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import KernelThread
@@ -113,10 +113,25 @@ class Wan:
             self._wake.clear()
             with applying("the tunnels between nodes"):
                 await self._step()
-            pause = self._links.pause(time.monotonic())
+            await self._pause(self._links.pause(time.monotonic()))
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait for the next step. A handshake ends the wait, because it may be lost, and only a step repeats it."""
+        end = time.monotonic() + seconds
+        while not self._wake.is_set():
+            left, is_asking = end - time.monotonic(), self._is_up and self._links.has_neighbours
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause if self._links.peers else None):
+                limit = min(left, knocks.ASK_EVERY) if is_asking else left
+                async with asyncio.timeout(limit if self._links.peers else None):
                     await self._wake.wait()
+                    return
+            if limit == left:
+                return
+            with suppress(KernelRefused):
+                # The lock keeps this call from creating the rules again while a step removes them.
+                async with self._lock:
+                    if self._is_up and await self._kernel.call(knocks.has_begun_handshake):
+                        return
 
     async def _step(self) -> None:
         # Until a manager has sent assignments, the tunnels from before a restart stay.

@@ -184,6 +184,15 @@ def test_an_unanswered_handshake_with_a_neighbour_begins_anew(age, round_trip_ms
     assert (times, probes, links.pause(110)) == (renewed, probed, 1.5)
 
 
+@pytest.mark.parametrize(("sent", "renewed"), [(148, [True]), (0, [])], ids=["a renewal has failed", "idle"])
+def test_a_session_that_expires_between_two_attempts_begins_anew(sent, renewed):
+    links, seen = neighbours(2)
+    for now, age in ((100, 179), (101, 180), (101.5, 180.5)):
+        seen[b"n1"] = replace(seen[b"n1"], handshake_age=age, sent=sent)
+        links.observe(seen, now)
+    assert [one.anew for one in links.settings(seen, now)[0]] == renewed
+
+
 def test_a_neighbour_is_never_relayed_and_other_sites_are_still_probed():
     own, near = (node(name, neighbour=True, required=True) for name in "an")
     links = links_of(own, near, RELAY, PEER)

@@ -1,13 +1,14 @@
 """Tunnels between nodes with real WireGuard devices."""
 
 import asyncio
+import socket
 from unittest.mock import Mock
 
 import pytest
 
 from flota.model.networks.node_reach import probe_address_of, tunnel_address_of
 from flota.overlay.wan.device import WanDevice
-from flota.overlay.wan.links import Setting
+from flota.overlay.wan.links import Links, Setting
 from flota.overlay.wireguard.programs import PROGRAM
 from flota.v1.dispatcher_pb2 import WanNode
 from tests.unit.overlay.inputs import a_change
@@ -63,6 +64,27 @@ async def test_networks_move_into_a_tunnel_once_it_answers_and_back_when_it_is_r
     await asyncio.sleep(0.1)
     other.drop("")
     assert (devices(node), web.reaches("10.0.3.6"), web.links()["eth0"].mtu) == ([], "web6", 1450)
+
+
+@in_testbed
+async def test_a_handshake_with_a_neighbour_ends_the_pause_of_an_idle_node(testbed, monkeypatch):
+    monkeypatch.setattr(Links, "pause", lambda self, now: 3600)
+    node = await testbed.node()
+    own = described(node, neighbour=True, required=True)
+    silent = dict.fromkeys(("vtep", "open_address", "local_address"), OUTSIDE)
+    with monkeypatch.context() as patched:
+        patched.setattr(Links, "probed", lambda self: [])
+        patched.setattr("flota.overlay.wan.links.KEEPALIVE", 0)
+        await testbed.assign(own, changed(own, id="n8", key=changed(own.key, public_key=bytes([8]) * 32), **silent))
+        await until(lambda: node.overlay.wan.way_to("n8", ""), step=0.25)
+        await asyncio.sleep(1)
+        changes, change = [], WanDevice.change
+        patched.setattr(WanDevice, "change", lambda *given: changes.extend(given[1]) or change(*given))
+        await asyncio.sleep(5)
+        assert changes == []
+        with node.entered(), socket.socket(type=socket.SOCK_DGRAM) as way:
+            way.sendto(b"", (probe_address_of("n8"), 9))
+        await until(lambda: any(one.anew for one in changes), step=0.25)
 
 
 @in_testbed
