@@ -5,6 +5,7 @@
 The input chains see the first packet of an outside connection as if a program of the node had the port. If they accept
 it, it arrives a second time on the same interface, so forward rules also apply. Later packets follow its conntrack
 entry. The packet's stage is kept in `meta priority`, because programs such as wg-quick overwrite marks before NAT.
+The tables here select the packet, and a rule in rules.py holds it back.
 
 Blocking: call it in the node's namespace.
 """
@@ -19,10 +20,10 @@ from flota.base.processes import blocking_programs
 from flota.overlay.addresses import UPLINK_PREFIX, version_of
 from flota.overlay.desired.published_ports import NodePorts, inner
 from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall.rules import ADMITTED, HELD, SELECTED
 from flota.overlay.kernel import libnftables
 
 _TABLE = "flota-admit"
-_HELD, _ADMITTED = "f107:1", "f107:2"
 _FAMILIES = {4: "ip", 6: "ip6"}
 _REMOVAL = "".join(f"table {one} {_TABLE} {{}}\ndelete table {one} {_TABLE}\n" for one in ("ip", "ip6", "netdev"))
 # A copy's mark is this number plus the index of its interface. It is also the handle of that interface's filter.
@@ -42,7 +43,7 @@ _NOTE_FRAGMENTABLE = f"ip frag-off 0 ip length > 576 meta mark set meta mark | {
 _RESTORE_FRAGMENTABLE = f"""table netdev {_TABLE} {{
     chain fragmentable {{
         type filter hook ingress device "lo" priority 0; policy accept;
-        meta priority != {_ADMITTED} accept
+        meta priority != {ADMITTED} accept
         meta mark & {_FRAGMENTABLE:#x} == 0 drop
         ip frag-off 0x4000 ip frag-off set 0
         meta mark set meta mark ^ {_FRAGMENTABLE:#x} fwd to "lo"
@@ -139,12 +140,11 @@ def _tables(ports: NodePorts, marks: Mapping[str, int]) -> str:
     for version, family in _FAMILIES.items():
         hops, loopback = ("ip ttl", "127.0.0.1") if version == 4 else ("ip6 hoplimit", "::1")
         # The test of the hop limit ends a loop, should another program reset the priority.
-        copy = f'{hops} > 1 meta priority set {_ADMITTED} dup to {loopback} device "lo"'
+        copy = f'{hops} > 1 meta priority set {ADMITTED} dup to {loopback} device "lo"'
         text += f"""table {family} {_TABLE} {{
-    chain hold {{ meta priority set {_HELD} dnat to {family} daddr; }}
     chain before_nat {{
         type nat hook prerouting priority -102; policy accept;
-        meta priority {_ADMITTED} accept
+        meta priority {ADMITTED} accept
         iifname "lo" accept
         iifname "{UPLINK_PREFIX}*" accept
         fib daddr type != local accept
@@ -152,7 +152,7 @@ def _tables(ports: NodePorts, marks: Mapping[str, int]) -> str:
     }}
     chain after_firewalls {{
         type filter hook input priority 2147483646; policy accept;
-        meta priority != {_HELD} accept
+        meta priority != {HELD} accept
         meta mark set {_FIRST_MARK:#x}
         {f"meta mark set iifname map {{ {by_name} }}" if marks else ""}
         {_NOTE_FRAGMENTABLE if version == 4 else ""}
@@ -161,7 +161,7 @@ def _tables(ports: NodePorts, marks: Mapping[str, int]) -> str:
     }}
     chain copies {{
         type filter hook prerouting priority -390; policy accept;
-        meta priority {_ADMITTED} meta mark set 0
+        meta priority {ADMITTED} meta mark set 0
     }}
 }}
 """
@@ -173,7 +173,7 @@ def _selections(ports: NodePorts, version: int) -> Iterator[str]:
     spans: dict[tuple[str, str], list[str]] = {}
     for first, length, ways in sorted(ports.runs(), key=lambda run: (-len(run[0]), run)):
         if any(version_of(way.partition(" . ")[0]) == version for way in ways):
-            match, verdict = f"{first[0]} dport", "goto hold"
+            match, verdict = f"{first[0]} dport", f"meta priority set {SELECTED} accept"
             if len(first) == 3:
                 match = f"{_FAMILIES[version]} daddr {first[2]} {match}"
                 # A port that leads to its own address stays with a program of the node (vital_ports.py).

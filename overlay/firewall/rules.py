@@ -27,6 +27,8 @@ ALLOW_LISTS = "flota-allow"
 SEGMENT_SIZES = "table bridge flota-mss"
 # Docker's NAT chains have the priority -100. Of two chains with the same priority, the one that was added last wins.
 _BEFORE_DOCKER = -101
+# The values of `meta priority` for the stages of a connection's first packet (admission.py).
+SELECTED, HELD, ADMITTED = "f107:3", "f107:1", "f107:2"
 PRECEDE_DOCKER = "add element inet flota before_docker { ipv4 : goto to_ports, ipv6 : goto to_ports }\n"
 END_PRECEDING_DOCKER = "flush map inet flota before_docker\n"
 _MAP = re.compile(r"^\t(map \w+|chain ranges) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
@@ -41,6 +43,9 @@ def node_rules(port: int = 4789, listening: str = "") -> str:
 
     Published ports are translated with the priority of iptables, so an administrator's later NAT rules come first.
     Docker's would too. After `PRECEDE_DOCKER`, the chains `ports_*` therefore translate the ports earlier.
+
+    `ports_prerouting` also holds back the packets that admission.py has selected. Release 0.10.0 rewrites that chain,
+    so after a downgrade the tables of admission.py, which it cannot maintain, have no effect.
 
     VXLAN (UDP `port`) accepts frames from any sender, so frames for flota's networks are accepted only from `peers`.
     The network is matched by `identifiers`, at byte 12 of the UDP packet, because other software such as Docker Swarm
@@ -157,6 +162,8 @@ table inet flota {{
         fib daddr type local goto to_ports
     }}
     chain ports_prerouting {{
+        meta priority {SELECTED} meta nfproto ipv4 meta priority set {HELD} dnat ip to ip daddr
+        meta priority {SELECTED} meta nfproto ipv6 meta priority set {HELD} dnat ip6 to ip6 daddr
         ip daddr 127.0.0.0/8 accept
         iifname != {wan} fib daddr type local meta nfproto vmap @before_docker
     }}
