@@ -13,7 +13,7 @@ from flota.model import features
 from flota.model.task_states import is_replica, is_terminal
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.specs.services.slice_meaning import record_in_backup
-from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
+from flota.v1.objects_pb2 import Cluster, FirewallExemptions, Node, Service, Task, VolumeHome
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.store_pb2 import StoreSnapshot
 from flota.v1.types_pb2 import TaskState
@@ -66,6 +66,8 @@ def _prepare_cluster(cluster: Cluster, nodes: Sequence[Node], recovery: Recovery
     cluster.recovery.CopyFrom(recovery)
     # Raising the feature level is safe, because the recovered swarm's only manager runs this release.
     cluster.feature_level = max(cluster.feature_level, features.LEVEL)
+    # The exceptions were for the lost machines' firewalls. An empty list also keeps the leader from recording new ones.
+    cluster.firewall_exemptions.CopyFrom(FirewallExemptions())
     cluster.ClearField("floating_addresses")
     cluster.ClearField("floating_address_successors")
 

@@ -11,6 +11,7 @@ from flota.client.session import Session
 from flota.client.waiting import are_confirmed
 from flota.client.watch import Selector, View
 from flota.model.task_states import is_terminal
+from flota.specs.problems import FIREWALL_CLOSED_CODE
 from flota.specs.recovery import DRILL_HOLD
 from flota.specs.reruns import is_pending, rerun_of
 from flota.specs.rollout.status import FAILURES
@@ -68,7 +69,8 @@ class Outcome:
         """Give the critical problems time to clear. Return those that fail the recovery, and warn of the others."""
         deadline = time.monotonic() + self._grace
         while True:
-            critical = list(filter(self._is_relevant, await list_problems(session)))
+            problems = await list_problems(session)
+            critical = list(filter(self._is_relevant, problems))
             excused = _UNSOLVABLE_IN_DRILLS if self._recovery.drill else _ABOUT_NEXT_BACKUPS
             blocking = [one for one in critical if not one.code.startswith(excused)]
             if not blocking or time.monotonic() >= deadline:
@@ -76,6 +78,9 @@ class Outcome:
             await asyncio.sleep(_POLL_INTERVAL)
         for problem in (one for one in critical if one not in blocking):
             echo(f"Warning: {problem.text}", err=True)
+        # Such a port may be closed on purpose, so only the user can tell whether a site is down.
+        for problem in (one for one in problems if one.code == FIREWALL_CLOSED_CODE):
+            echo(f"Warning: {problem_line(problem)}", err=True)
         return list(map(problem_line, blocking))
 
     def _is_relevant(self, problem: Problem) -> bool:

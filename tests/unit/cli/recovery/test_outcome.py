@@ -32,6 +32,14 @@ async def test_an_open_critical_problem_fails_the_command(fields, fails_recovery
     assert list(map(bool, found)) == [fails_recovery, fails_drill]
 
 
+@pytest.mark.parametrize(("code", "is_named"), [("firewall-closed", True), ("manager-single", False)])
+async def test_a_closed_port_is_named_with_the_command_that_opens_it(code, is_named, capsys):
+    session, problem = AsyncMock(), Problem(code=code, severity="SEVERITY_ADVICE", fix="ufw allow 80/tcp")
+    session.control.ListProblems.return_value = ListProblemsResponse(is_detailed=True, detailed=[problem])
+    assert await Outcome(Recovery(), None).open_problems(session) == []
+    assert ("ufw allow 80/tcp" in capsys.readouterr().err) == is_named
+
+
 @pytest.mark.parametrize(("node_id", "failed", "ended"), [("lost", [], ["once"]), ("new", ["once"], [])])
 @pytest.mark.parametrize("lost", [False, True], ids=["failed", "outcome unknown"])
 def test_a_job_fails_the_command_only_if_it_fails_on_a_new_node(lost, node_id, failed, ended):

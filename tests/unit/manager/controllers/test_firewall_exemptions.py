@@ -7,10 +7,13 @@ import pytest
 
 from flota.manager.controllers.firewall_exemptions import GRACE, ExemptionExpiry
 from flota.manager.migrations import migrate
+from flota.manager.recovery.state import prepare_state
 from flota.manager.store import LocalProposer, Store
 from flota.model.features import LEVEL, OLDEST_LEVEL
 from flota.specs.ownership import STACK
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.recovery_pb2 import Recovery
+from flota.v1.store_pb2 import StoreSnapshot
 from tests.simulation.scenes import on_virtual_time
 
 
@@ -71,6 +74,14 @@ async def test_a_later_leader_records_ports_only_after_a_downgrade(level, had_ne
     await create(store, service("db", 5432), Node(id="n", description={"has_firewall_exemptions": had_new_leader}))
     await migrate(store)
     assert exempt(store) == [("db", 5432, 5432)] * is_exempt
+
+
+@pytest.mark.parametrize("fields", [{}, {"firewall_exemptions": {"ports": [{"first": 80, "last": 80}]}}])
+async def test_a_recovered_swarm_has_no_exemptions_whichever_release_wrote_its_backup(fields):
+    backup = StoreSnapshot(objects=[{"cluster": {"id": "c", "feature_level": OLDEST_LEVEL, **fields}}])
+    recovered = StoreSnapshot.FromString(prepare_state(backup.SerializeToString(), Recovery(), 0)).objects[0].cluster
+    assert (recovered.HasField("firewall_exemptions"), list(recovered.firewall_exemptions.ports)) == (True, [])
+    assert recovered.feature_level == LEVEL
 
 
 @on_virtual_time
