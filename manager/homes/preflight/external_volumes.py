@@ -10,7 +10,7 @@ from flota.manager.homes.preflight.forecast import is_unknown
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.backup_rules import mount_of
-from flota.specs.volumes.writers import external_volumes, is_global
+from flota.specs.volumes.writers import external_volumes
 from flota.stacks.unapplied import VOLUME, Verdict, described
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ServiceSpec
@@ -49,8 +49,8 @@ async def judge(
 
 
 def _mounted(specs: Sequence[ServiceSpec]) -> set[tuple[str, str]]:
-    """Return (service, volume) for the external volumes. A global service is meant to have one on each node."""
-    return {(spec.annotations.name, name) for spec in specs if not is_global(spec) for name in external_volumes(spec)}
+    """Return (service, volume) for the external volumes."""
+    return {(spec.annotations.name, name) for spec in specs for name in external_volumes(spec)}
 
 
 async def _at_targets(

@@ -150,7 +150,7 @@ async def test_an_applied_file_is_no_problem():
         assert not await problems(world, "file-not-applied") + await problems(world, "variable-unset")
 
 
-@pytest.mark.parametrize("why", ["slot", "node", "global", "backup", "unreported"])
+@pytest.mark.parametrize("why", ["slot", "node", "backup", "unreported"])
 @on_virtual_time
 async def test_an_external_volume_that_may_be_missing_is_no_typo(why):
     async def volumes_on(node_id, names):
@@ -162,7 +162,18 @@ async def test_an_external_volume_that_may_be_missing_is_no_typo(why):
             status = BackupStatus(id="status", target="far", volume="old", last=BackupSnapshot(id="1"))
             await world.store.update(lambda tx: tx.create(status))
         name = {"slot": "'old{{.Task.Slot}}'", "node": "'old{{.Node.ID}}'"}.get(why, "old")
-        await deploy(world, file(MOUNT + ", deploy: {mode: global}" * (why == "global"), EXTERNAL.replace("old", name)))
+        await deploy(world, file(MOUNT + ", deploy: {mode: global}" * (why == "node"), EXTERNAL.replace("old", name)))
+        assert world.service("shop_db")
+
+
+@on_virtual_time
+async def test_a_global_service_needs_its_external_volume_on_one_node():
+    async with swarm() as world:
+        everywhere = file(f"{MOUNT}, deploy: {{mode: global}}", EXTERNAL)
+        with pytest.raises(FailedPrecondition, match="old exists on no node"):
+            await deploy(world, everywhere)
+        await report(world, min(world.agents), "old")
+        await deploy(world, everywhere)
         assert world.service("shop_db")
 
 
