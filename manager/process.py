@@ -239,7 +239,8 @@ class Manager:
             pieces = _pieces_of(Path(config.restore_file))
             await asyncio.to_thread(self.store.restore, pieces, config.restore_index)
         trust = ClusterTrust(self.store, self._identity.root_pem)
-        local = local_server(Path(config.socket), self._router, self._audit.note, shown_to_caller)
+        redact = partial(shown_to_caller, tables=self.store)
+        local = local_server(Path(config.socket), self._router, self._audit.note, redact)
         local_pb2_grpc.add_ManagerHereServicer_to_server(self._here, local)
         for_nodes = node_server(
             self._server_identity,
@@ -249,7 +250,7 @@ class Manager:
             self._unreachable_nodes.poll,
             self._audit.note,
             config.resolved_advertise_address,
-            shown_to_caller,
+            redact,
         )
         served = asyncio.get_running_loop().create_future()
         opening = asyncio.create_task(self._open_raft(served))

@@ -34,6 +34,7 @@ from flota.client.formatting import capital, short_id
 from flota.dashboard.access import BrowserSession, RefusedForm
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
+from flota.dashboard.page_output import for_user
 from flota.dashboard.polled_state import web_page_of
 from flota.dashboard.usage_history import Figures
 from flota.dashboard.view_models import Views
@@ -207,7 +208,8 @@ async def show(request: web.Request, template: str, make: Make, *, live: bool = 
         return await _stream(request, template, make)
     visitor = browser_session_of(request)
     page = visitor.new_page() if live and request.method == "GET" else ""
-    shown = {**_frame(request), **await make(), "whole": True, "live": page, "notes": visitor.take_notes()}
+    data = for_user(template, await make(), visitor.rights)
+    shown = {**_frame(request), **data, "whole": True, "live": page, "notes": visitor.take_notes()}
     shown["typed"] = visitor.take_refused(request.path).typed
     text = request.app[TEMPLATES].get_template(template).render(shown)
     if page:
@@ -229,7 +231,8 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
             if (begun := time.monotonic()) > end:
                 return response
             try:
-                shown = {**_frame(request), **await make(), "whole": False}
+                data = for_user(template, await make(), browser_session_of(request).rights)
+                shown = {**_frame(request), **data, "whole": False}
             except web.HTTPException:
                 # The page's object was removed. Make the browser reload, so that it shows the error page.
                 await tell(response, "gone", {})

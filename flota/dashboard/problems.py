@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
+from flota.dashboard.page_output import for_user
 from flota.dashboard.pages import CLUSTER, browser_session_of, segment
 from flota.dashboard.remedies import Remedy, remedies
 from flota.dashboard.tones import is_expected, tone_of
@@ -49,9 +50,9 @@ class ProblemList(NamedTuple):
 def visible_problems(request: web.Request) -> list[Problem]:
     """Return the problems that the user may see, the most urgent first."""
     visitor = browser_session_of(request)
-    return [
-        problem for problem in request.app[CLUSTER].problems if may_see(problem, visitor.name, visitor.rights.admin)
-    ]
+    problems = [one for one in request.app[CLUSTER].problems if may_see(one, visitor.name, visitor.rights.admin)]
+    # Pages shorten these texts, and may drop the words that mark the output.
+    return list(for_user("", {"problems": problems}, visitor.rights)["problems"])
 
 
 def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown_errors: str = "") -> ProblemList:

@@ -16,6 +16,7 @@ from flota.dashboard.charts import size
 from flota.dashboard.rights import Rights
 from flota.model.task_states import is_one_off, is_release
 from flota.specs.docker_api.values import word
+from flota.specs.ownership import STACK
 from flota.specs.passwords import MASK
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
 from flota.stacks.hidden_values import hide_values
@@ -47,9 +48,10 @@ def environment(spec: ServiceSpec, rights: Rights) -> list[Variable]:
     return variables
 
 
-def command(spec: ServiceSpec) -> str:
+def command(spec: ServiceSpec, rights: Rights) -> str:
     """Return the entrypoint and arguments in shell syntax; empty if the spec uses the image's defaults."""
-    return shlex.join([*spec.task.container.command, *spec.task.container.args])
+    words = [*spec.task.container.command, *spec.task.container.args]
+    return MASK if words and not rights.change(spec.annotations.labels.get(STACK, "")) else shlex.join(words)
 
 
 def limits(spec: ServiceSpec) -> list[tuple[str, str]]:

@@ -98,7 +98,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             "last_lines": lines.get(crash.task_id) if crash is not None else None,
             "addresses": [(one, service_details.figures(figures.lately(found.id, one.place))) for one in addresses],
             "facts": facts(spec, {key: each.spec.annotations.name for key, each in tables.networks.items()}),
-            "command": service_details.command(spec),
+            "command": service_details.command(spec, browser_session_of(request).rights),
             "environment": service_details.environment(spec, browser_session_of(request).rights),
             "limits": service_details.limits(spec),
             "mounts": service_details.mounts(spec),

@@ -25,13 +25,14 @@ from flota.model.stack_names import allows
 from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU, Identity, Shown
-from flota.rpc.auth.rights import RECORDED, check_logs
+from flota.rpc.auth.rights import RECORDED, check_logs, may_read_logs
 from flota.rpc.channels import local_channel, own_manager_channel
 from flota.rpc.contract import methods
 from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.rpc.forward import on_behalf_of
 from flota.specs import passwords
 from flota.specs.ownership import STACK
+from flota.stacks.hidden_output import hide_container_output
 from flota.stacks.hidden_values import HOLDERS, hide_values
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
@@ -136,8 +137,11 @@ class PersonBackend(Backend):
             passwords.hide(confidential)
 
     async def shown(self, response: Message) -> Message:
-        """Return a response of this machine's daemon without the values of stacks that the user may not change."""
-        hide_values(response, partial(_may_change, await self._rights()))
+        """Return a response of this machine's daemon without the values and output that the user may not read."""
+        user = await self._rights()
+        hide_values(response, partial(_may_change, user), user.stacks)
+        if user.stacks:
+            hide_container_output(response, partial(may_read_logs, user))
         return response
 
     async def _rights(self) -> Caller:

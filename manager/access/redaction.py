@@ -2,54 +2,106 @@
 
 Nobody gets secret data, cluster keys or registry credentials. Passwords in the options of volumes and log drivers are
 hidden from callers who may not set them, and a stack's values from those who may not change it (hidden_values.py).
+The output that errors quote is hidden from those who may not read the stack's logs (hidden_output.py).
 Each rule belongs to a type of message, and applies wherever a response contains that type.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from copy import deepcopy
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeVar
 
+from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from flota.manager.access.permissions import is_admin, may_change, may_read_secret, stack_of
 from flota.manager.access.privileged_settings import has_own_host_access
-from flota.manager.store import Transaction
+from flota.manager.store import ReadTables, Transaction
 from flota.model.message_parts import PartFinder
 from flota.rpc.auth.callers import Caller, current_caller
-from flota.rpc.auth.rights import may_read_logs
+from flota.rpc.auth.rights import NEEDED, may_read_logs
+from flota.rpc.contract import methods
 from flota.specs import passwords
 from flota.specs.ownership import FINGERPRINT
+from flota.stacks.hidden_output import hide_output, quotes_output, stack_named_by
 from flota.stacks.hidden_values import HOLDERS, hide_values
 from flota.stacks.records import from_config, pack, unpack
 from flota.stacks.source import with_passwords_hidden
-from flota.v1.backups_pb2 import BackupSnapshot
+from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
 from flota.v1.following_pb2 import FollowedStack
-from flota.v1.objects_pb2 import Cluster, Config, Secret, Service, Task
+from flota.v1.objects_pb2 import Cluster, Config, Secret, Service, Task, VolumeHome
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec, TaskSpec
-from flota.v1.stack_pb2 import StoredRevision
+from flota.v1.stack_pb2 import Release, StoredRevision
+from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.types_pb2 import Volume
-from flota.v1.users_pb2 import User
+from flota.v1.users_pb2 import User, UserRole
+from flota.v1.volume_transfers_pb2 import VolumeMoveStatus
 
 M = TypeVar("M", bound=Message)
 
 
-async def shown_to_caller(response: M) -> M:
+async def shown_to_caller(response: M, tables: ReadTables | None = None) -> M:
     """Like `shown`. It uses a thread for other callers than admins, for whom it unpacks revisions."""
-    if not (_REDACTED.occurs_in(response.DESCRIPTOR) or HOLDERS.occurs_in(response.DESCRIPTOR)):
+    caller, kind = current_caller(), response.DESCRIPTOR
+    if not (_REDACTED.occurs_in(kind) or HOLDERS.occurs_in(kind) or _has_foreign_output(caller, response)):
         return response
-    return shown(response) if is_admin(current_caller()) else await asyncio.to_thread(shown, response)
+    return shown(response) if is_admin(caller) else await asyncio.to_thread(shown, response, tables)
 
 
-def shown(message: M) -> M:
-    """Return a copy of the message without what the current caller may not read."""
+def shown(message: M, tables: ReadTables | None = None) -> M:
+    """Return a copy of the message without what the current caller may not read.
+
+    `tables` tell the stack of a part that names only its service or volume. Without them, its output is hidden.
+    """
     caller, copy = current_caller(), deepcopy(message)
     for part in _REDACTED.parts(copy):
         _RULES[type(part)](caller, part)
     if not is_admin(caller):
-        hide_values(copy, partial(may_change, caller))
+        hide_values(copy, partial(may_change, caller), caller.stacks)
+    if _has_foreign_output(caller, copy):
+        hide_output(copy, partial(may_read_logs, caller), partial(_stack_of_part, tables))
     return copy
+
+
+def _has_foreign_output(caller: Caller, message: Message) -> bool:
+    return bool(caller.stacks) and message.DESCRIPTOR not in _responses_about_own_stacks() and quotes_output(message)
+
+
+@cache
+def _responses_about_own_stacks() -> set[Descriptor]:
+    """Return the responses that no viewer gets. Their calls check the caller's stacks."""
+    of_viewers = {methods()[path].response for path, role in NEEDED.items() if role <= UserRole.USER_ROLE_VIEWER}
+    return {methods()[path].response for path in NEEDED} - of_viewers
+
+
+def _stack_of_part(tables: ReadTables | None, part: Message) -> str | None:
+    if (stack := stack_named_by(part)) is not None or tables is None:
+        return stack
+    stacks = {stack_of(service.spec.annotations) for service in _services_of(tables, part) if service is not None}
+    return stacks.pop() if len(stacks) == 1 else None
+
+
+def _services_of(tables: ReadTables, part: Message) -> Iterable[Service | None]:
+    match part:
+        case Rollout():
+            return [tables.services.get(part.id)]
+        case Release():
+            return [tables.services.get(member.id) for member in part.members]
+        case BackupStatus() if part.service:
+            return [tables.services.by_name(part.service)]
+        case BackupStatus():
+            return tables.services.by("volume", part.volume)
+        case VolumeHome():
+            return tables.services.by("volume", part.name)
+        case VolumeMoveStatus():
+            return [service for name in part.volumes for service in tables.services.by("volume", name)]
+        case SwarmEvent() if "service" in part.attributes:
+            return [tables.services.by_name(part.attributes["service"])]
+        case SwarmEvent() if part.kind == "volume":
+            return tables.services.by("volume", part.attributes.get("name", ""))
+    return ()
 
 
 def confidential_options(caller: Caller, stack: str, task: TaskSpec) -> list[passwords.Options]:

@@ -6,6 +6,7 @@ from typing import Any
 from flota.manager.access.permissions import may_change, stack_of
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.hand_backs import check_not_handed_back
+from flota.manager.control.label_filters import matching_as_shown
 from flota.manager.controllers.stacks.lock import clients_lock
 from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.data import ended_files
@@ -13,7 +14,7 @@ from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation, runs, services, update_controls
 from flota.manager.operations.git_sync import note_service_rollback
-from flota.manager.operations.lookup import candidates, find, matching
+from flota.manager.operations.lookup import candidates, find
 from flota.manager.operations.registry_logins import ignored_login, stored_login
 from flota.manager.operations.revisions import rollback_warnings
 from flota.manager.operations.statuses import status_of
@@ -64,7 +65,9 @@ class Services(ControlBase):
     async def ListServices(self, request: ListServicesRequest, context: Any) -> ListServicesResponse:
         """All services that fulfil the filters."""
         store = await self._fresh()
-        return ListServicesResponse(services=matching(candidates(store.services, request.filters), request.filters))
+        return ListServicesResponse(
+            services=matching_as_shown(candidates(store.services, request.filters), request.filters)
+        )
 
     async def CreateService(self, request: CreateServiceRequest, context: Any) -> CreateServiceResponse:
         """Create a service, generating a name if it has none.

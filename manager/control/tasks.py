@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from flota.manager.control.base import ControlBase
+from flota.manager.control.label_filters import matching_as_shown
 from flota.manager.nodecalls.task_lookup import any_task
-from flota.manager.operations.lookup import matching
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import waiting_in_words
 from flota.manager.store import Store
@@ -93,4 +93,4 @@ def _select(tasks: Iterable[Task], filters: ListFilters) -> list[Task]:
         desired = set(filters.desired_states)
         tasks = [task for task in tasks if task.desired_state in desired]
     # Hide the network attachment tasks of standalone containers from users.
-    return matching([task for task in tasks if not task.attachment_of], filters)
+    return matching_as_shown([task for task in tasks if not task.attachment_of], filters)

@@ -11,6 +11,7 @@ from flota.model.task_states import is_ready, is_running, short_name, task_name
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.services.task_names import BadTaskName, Match, TaskResolver
 from flota.specs.wording import readable
+from flota.stacks.hidden_output import without_output
 from flota.v1.objects_pb2 import Task
 
 
@@ -69,5 +70,6 @@ def _resolve(tables: ReadTables, wanted: str) -> Match:
 def _state(task: Task) -> str:
     words = [f"it is {short_name(task.status.state).lower()}"]
     if task.status.error:
-        words.append(readable(task.status.error))
+        # Redaction does not cover the errors of calls, and any user can cause this one.
+        words.append(without_output(readable(task.status.error)))
     return ", ".join(words)

@@ -30,7 +30,7 @@ from flota.specs import passwords
 from flota.specs.defaults import with_defaults
 from flota.specs.rules.routes import route_key
 from flota.specs.volumes.writers import data_binds
-from flota.stacks.hidden_values import restore_variables
+from flota.stacks.hidden_values import restore_values
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -70,8 +70,8 @@ def complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: ServiceS
         )
     if masked := passwords.restore(spec.task, (before or ServiceSpec()).task):
         raise InvalidArgument(f"{masked[0]} is new or has changed: write its password in place of {passwords.MASK}")
-    if masked := restore_variables(spec.task.container, (before or ServiceSpec()).task.container):
-        raise InvalidArgument(f"variable {masked[0]} is hidden: write its value in place of {passwords.MASK}")
+    if masked := restore_values(spec, before or ServiceSpec()):
+        raise InvalidArgument(f"{masked[0]} is hidden: write its value in place of {passwords.MASK}")
     if caller.stacks and not spec.task.networks:
         join_own_network(tx, op, spec, before)
     resolve(tx, spec, op.claim)

@@ -24,6 +24,7 @@ from flota.stacks.compose.value_warnings import note
 PLACEHOLDER = "flotaplaceholder"
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _OPERATOR = re.compile(r":?[-?+]")
+_HIDDEN_KEYS = (("environment",), ("build",), ("command",), ("entrypoint",))
 _MAX_DEPTH = 40
 _MAX_LENGTH = 1 << 20
 # A password hash in a default value is not expanded, as in `docker stack deploy`, which expands nothing in defaults.
@@ -256,4 +257,6 @@ def _stays_hidden(path: tuple[str | int, ...]) -> bool:
     """
     if path[0] != "services":
         return path[0] == "secrets" or (path[0] == "configs" and path[2:] == ("content",))
-    return path[2:3] in (("environment",), ("build",)) or (path[4:5] == ("environment",) and path[2] in HOOKS)
+    if path[4:5] in (("environment",), ("command",)) and path[2] in HOOKS:
+        return True
+    return path[2:4] == ("healthcheck", "test") or path[2:3] in _HIDDEN_KEYS

@@ -12,7 +12,7 @@ from typing import Any
 
 from flota.model.networks.network_options import PREDEFINED
 from flota.specs.versions import name_of
-from flota.stacks.hidden_values import HIDDEN_CONTENT, has_hidden_variables
+from flota.stacks.hidden_values import HIDDEN_CONTENT, has_hidden_values
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.to_compose import (
     Tree,
@@ -58,8 +58,10 @@ def export(
         files.name_in(tree)
         made[name] = tree
         exported.warnings += [f"service {name}: Compose cannot express this: {each}" for each in unsupported(spec)]
-    if any(map(has_hidden_variables, specs)):
-        exported.warnings.append("the values of variables are hidden: only an operator of the stack can export them")
+    if any(map(has_hidden_values, specs)):
+        exported.warnings.append(
+            "commands and the values of variables are hidden: only an operator of the stack can export them"
+        )
     exported.tree |= {"name": stack, "services": made} | some(
         networks=_networks(stack, specs, networks, network_keys), volumes=volumes
     )

@@ -72,7 +72,7 @@ def _in_short(changes: tuple[Change, ...]) -> str:
 @with_session
 async def diff(session: Session, service: str, old: int | None, new: int | None, form: str | None) -> None:
     """Show the differences between revisions A and B of SERVICE; by default the previous and the current one."""
-    from flota.stacks.hidden_values import has_hidden_variables
+    from flota.stacks.hidden_values import has_hidden_values
     from flota.stacks.plan import differences
 
     found, revisions, networks = await revisions_of(session, service)
@@ -90,8 +90,8 @@ async def diff(session: Session, service: str, old: int | None, new: int | None,
         if number not in by_number:
             raise BadFlag(f"service {service} has no revision {number}: kept are {numbers[0]} to {numbers[-1]}")
     changes = differences(by_number[old].spec, by_number[new].spec, networks)
-    if is_partial := has_hidden_variables(by_number[new].spec):
-        echo("the values of variables are hidden, and were not compared", err=True)
+    if is_partial := has_hidden_values(by_number[new].spec):
+        echo("commands and the values of variables are hidden, and were not compared", err=True)
     if form:
         from dataclasses import asdict
 

@@ -1,7 +1,7 @@
 """Hides the command lines of one-off tasks and of a task's processes, because they may hold passwords. Pure.
 
-These command lines are shown only to users who may change the task's stack. A service's own command is part of its
-spec, which every user may read.
+These command lines are shown only to users who may change the task's stack. For the commands in a spec, see
+stacks/hidden_values.py.
 """
 
 from collections.abc import Sequence

@@ -8,7 +8,7 @@ from flota.manager.operations.registry_logins import stack_login
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.specs import passwords
-from flota.stacks.hidden_values import restore_variables
+from flota.stacks.hidden_values import restore_values
 from flota.stacks.key_changes import Change
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import DeployPlan, Step
@@ -20,7 +20,7 @@ def add_credentials(tx: Transaction, caller: Caller, stack: Stack, state: StackS
     for spec in stack.services:
         container = spec.task.container
         if (service := state.services.get(spec.annotations.name)) is not None:
-            restore_variables(container, service.spec.task.container)
+            restore_values(spec, service.spec)
             if not would_reveal(tx, caller, spec, service.spec):
                 passwords.restore(spec.task, service.spec.task)
         elif inherits_logins and not container.registry_auth:

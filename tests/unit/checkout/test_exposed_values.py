@@ -6,7 +6,7 @@ from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 
 
 def test_only_a_value_in_clear_text_is_reported_and_never_quoted():
-    container = {"args": ["db://me:hunter22@db:80"], "env": ["TOKEN=well-hidden"]}
+    container = {"labels": {"db": "db://me:hunter22@db:80"}, "args": ["well-hidden"], "env": ["TOKEN=well-hidden"]}
     web = ServiceSpec(annotations={"name": "web"}, task={"container": container})
     stack = Stack("shop", [web], secrets=[SecretSpec(data=b"well-hidden")])
     [warning] = exposed_values(stack, {"PASSWORD": "hunter22", "TOKEN": "well-hidden", "PORT": "80"})

@@ -105,7 +105,11 @@ def test_diff_does_not_call_hidden_values_the_same(
     viewer = Caller(Kind.CALLER_USER, user="val", user_role=UserRole.USER_ROLE_VIEWER)
     monkeypatch.setattr(redaction, "current_caller", lambda: viewer)
     done = flota("service", "diff", "web")
-    assert (done.status, done.out, done.err) == (0, "", "the values of variables are hidden, and were not compared\n")
+    assert (done.status, done.out, done.err) == (
+        0,
+        "",
+        "commands and the values of variables are hidden, and were not compared\n",
+    )
 
 
 def test_restart_replaces_the_tasks_without_changing_the_image(working: Daemon, flota: Flota) -> None:

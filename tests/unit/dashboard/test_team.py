@@ -29,6 +29,7 @@ from flota.v1.control_pb2 import (
     RemoveNetworkRequest,
     RemoveServiceRequest,
 )
+from flota.v1.objects_pb2 import Task
 from flota.v1.sessions_pb2 import GetSessionRequest, GetSignOnRequest, OpenSessionRequest
 from flota.v1.specs_pb2 import ServiceSpec, SignOnConfig
 from flota.v1.users_pb2 import InviteUserRequest, RemoveUserRequest, UpdateUserRequest
@@ -57,11 +58,29 @@ async def offered(site: Site, path: str) -> set[str]:
 async def test_a_service_page_shows_values_only_to_those_who_may_change_it(routed: Site, rights, value) -> None:
     spec = ServiceSpec(annotations={"name": "shop_db", "labels": {STACK: "shop"}})
     spec.task.container.image, spec.task.container.env[:] = "db:1", ["MODE=hunter2"]
+    spec.task.container.args.append("hunter2")
     await routed.cluster.session.control.CreateService(CreateServiceRequest(spec=spec))
     await log_in(routed, "ann", *rights)
     page = await routed.get("/services/shop_db")
     assert f"<dt>MODE</dt><dd>{value}</dd>" in page
     assert ("hunter2" in page) == (value == "hunter2")
+
+
+@pytest.mark.parametrize(
+    ("rights", "is_shown"), [(["viewer"], True), (["operator", "bank"], False), (["operator", "shop"], True)]
+)
+async def test_pages_show_the_output_in_errors_only_to_those_who_read_the_logs(routed: Site, rights, is_shown) -> None:
+    spec = ServiceSpec(annotations={"name": "shop_db", "labels": {STACK: "shop"}}, task={"container": {"image": "db"}})
+    service = (await routed.cluster.session.control.CreateService(CreateServiceRequest(spec=spec))).service
+    await log_in(routed, "ann", *rights)
+    status = {"state": "TASK_STATE_FAILED", "error": "hook 1 of post_start failed: exit code 1: a; hunter2"}
+    task = Task(id="failed", service_id=service.id, slot=2, service_annotations=spec.annotations, status=status)
+    task.status.timestamp.GetCurrentTime()
+    routed.cluster.tables.put("task", task)
+    for path in ("/services/shop_db", "/tasks/failed"):
+        page = await routed.get(path)
+        assert ("post_start failed" in page, "hunter2" in page) == (True, is_shown), path
+    assert "hunter2" in task.status.error
 
 
 async def test_an_invitation_opens_one_session(routed: Site) -> None:

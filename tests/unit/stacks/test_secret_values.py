@@ -218,5 +218,7 @@ def test_a_pre_start_step_may_have_a_different_value_than_its_service(tmp_path):
 
 
 def test_an_encrypted_value_that_stays_in_the_spec_causes_a_warning(tmp_path):
-    [warning] = read_encrypted(tmp_path, {"c.yml": web("command: run $A"), ".env": "!A=sesame"}).warnings
-    assert warning.startswith("c.yml:1: services.web.command: viewers can read this value of an encrypted file")
+    [warning] = read_encrypted(
+        tmp_path, {"c.yml": web("labels: {a: $A}, command: run $A"), ".env": "!A=sesame"}
+    ).warnings
+    assert warning.startswith("c.yml:1: services.web.labels.a: viewers can read this value of an encrypted file")

@@ -63,9 +63,9 @@ async def test_an_object_without_confidential_fields_is_shown_unchanged(stored) 
 
 @pytest.mark.parametrize(
     ("fields", "stack", "is_shown"),
-    [({"one_off": {}}, "shop", True), ({"one_off": {}}, "blog", False), ({}, "blog", True)],
+    [({"one_off": {}}, "shop", True), ({"one_off": {}}, "blog", False), ({}, "shop", True), ({}, "blog", False)],
 )
-async def test_only_the_stacks_operators_see_the_command_that_a_user_runs(fields, stack, is_shown) -> None:
+async def test_only_the_stacks_operators_see_a_tasks_command(fields, stack, is_shown) -> None:
     set_caller(Caller(Kind.CALLER_USER, user="ben", user_role=OPERATOR, stacks=frozenset({stack})))
     spec = {"container": {"args": ["login", "confidential"]}}
     task = Task(service_annotations={"labels": {STACK: "shop"}}, spec=spec, **fields)

@@ -12,15 +12,19 @@ from flota.manager.store.schema import KINDS
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.auth.rights import NEEDED, NEEDED_HERE
 from flota.rpc.contract import methods
+from flota.stacks.hidden_output import hide_container_output
 from flota.stacks.hidden_values import hide_values
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.containers_pb2 import ListContainersResponse
+from flota.v1.local_pb2 import ListLocalTasksResponse
 from flota.v1.users_pb2 import UserRole
 from tests.unit.manager.access.team import OPERATOR, VIEWER
 
 CANARY = "canary-4711"
 # The fields that hold a stack's values.
 VALUES = {"ContainerSpec.env", "Hook.env", "FollowSpec.variables", "ConfigSpec.data", "StoredRevision.content"}
-VALUES |= {"StackSource.text"}
+VALUES |= {"StackSource.text", "ContainerSpec.command", "ContainerSpec.args", "HealthConfig.test", "Hook.command"}
+VALUES |= {"ReleaseConfig.command", "BackupPlan.before", "BackupPlan.after", "BackupPlan.verify_command"}
 # The fields that no user gets.
 WITHHELD = """
 ContainerSpec.registry_auth SecretSpec.data ReplacedVariables.accepted RootCa.private_key RootRotation.private_key
@@ -58,9 +62,9 @@ def routes_in(message: Descriptor, outer: tuple[FieldDescriptor, ...] = ()) -> I
             yield from routes_in(field.message_type, (*outer, field))
 
 
-def with_canary(message: Descriptor, route: tuple[FieldDescriptor, ...]) -> Any:
+def with_canary(message: Descriptor, route: tuple[FieldDescriptor, ...], text: str = f"NAME={CANARY}") -> Any:
     """Return a message that has the canary in the route's last field."""
-    value: Any = CANARY.encode() if route[-1].type == FieldDescriptor.TYPE_BYTES else f"NAME={CANARY}"
+    value: Any = CANARY.encode() if route[-1].type == FieldDescriptor.TYPE_BYTES else text
     for field in reversed(route):
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             value = {field.name: {"key": value["value"] if isinstance(value, dict) else value}}
@@ -74,7 +78,8 @@ def responses(roles: dict[str, Any], fields: set[str]) -> Iterator[tuple[str, An
     for path in roles:
         response = methods()[path].response
         for route in routes_in(response):
-            if name_of(route[-1]) in fields:
+            # The plan for the swarm's own state runs no commands.
+            if name_of(route[-1]) in fields and "BackupTarget.swarm" not in map(name_of, route):
                 yield f"{path} {'.'.join(field.name for field in route)}", with_canary(response, route)
 
 
@@ -94,6 +99,24 @@ async def test_every_response_has_the_values_that_its_caller_may_change() -> Non
     assert all(found.values())
 
 
+@pytest.mark.parametrize(("rights", "is_shown"), [((VIEWER,), True), ((OPERATOR, "shop"), False)])
+async def test_only_users_of_the_whole_swarm_read_the_labels_of_others(rights, is_shown) -> None:
+    assert set((await leaks({"ContainerSpec.labels"}, *rights)).values()) == {is_shown}
+
+
+@pytest.mark.parametrize(("stacks", "is_shown"), [((), True), (("shop",), False)])
+async def test_no_text_that_a_viewer_gets_has_the_output_of_other_stacks(stacks, is_shown) -> None:
+    set_caller(Caller(Kind.CALLER_USER, user="ann", user_role=VIEWER, stacks=frozenset(stacks)))
+    found = set()
+    for response in {methods()[path].response for path, role in NEEDED.items() if role == VIEWER}:
+        for route in routes_in(response):
+            if route[-1].type == FieldDescriptor.TYPE_STRING and route[-1].name in ("error", "message", "text"):
+                made = with_canary(response, route, f"hook 1 of pre_stop failed: exit code 1: {CANARY}")
+                if name_of(route[-1]) not in VALUES:
+                    found.add(CANARY in str(await shown_to_caller(made)))
+    assert found == {is_shown}
+
+
 async def test_no_response_has_a_key_or_the_data_of_a_secret() -> None:
     found = await leaks(set(WITHHELD.split()), UserRole.USER_ROLE_ADMIN)
     assert found
@@ -106,6 +129,15 @@ def test_the_rule_covers_what_dockers_api_reads_from_the_worker() -> None:
         hide_values(response, lambda stack: False)
     assert found
     assert [where for where, response in found.items() if CANARY in str(response)] == []
+
+
+@pytest.mark.parametrize("may_read", [True, False])
+def test_a_containers_health_checks_are_read_like_its_log(may_read) -> None:
+    health = {"health": {"log": [{"output": CANARY}]}}
+    tasks = ListLocalTasksResponse(tasks=[{"id": "1"}], containers={"1": health})
+    for response in (tasks, ListContainersResponse(containers=[health])):
+        hide_container_output(response, lambda stack: may_read)
+        assert (CANARY in str(response)) == may_read
 
 
 def test_each_field_that_could_hold_values_is_classified() -> None:

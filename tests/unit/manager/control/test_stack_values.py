@@ -15,10 +15,14 @@ from flota.stacks.records import as_config, pack, unpack
 from flota.stacks.translation.exporting import export
 from flota.v1 import control_pb2 as api
 from flota.v1 import stack_pb2
+from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.following_pb2 import FollowedStack, FollowSpec
 from flota.v1.logs_pb2 import LogSelector
 from flota.v1.objects_pb2 import Config, Task
+from flota.v1.problems_pb2 import Problem
+from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec
+from flota.v1.store_pb2 import SwarmEvent
 from flota.worker.logs.retention import Origin
 from tests.unit.manager.control.users import act_as, copy, denied, named, spec
 
@@ -171,3 +175,64 @@ async def test_a_foreign_network_does_not_pass_for_the_stacks_own(swarm):
     await swarm.do("", networks.create_network, NetworkSpec(annotations=named("shop_default")))
     with pytest.raises(AlreadyExists, match="shop_default"):
         await swarm.create("ben", "web")
+
+
+COMMANDS = """
+annotations { labels { key: 'login' value: 'hunter1' } }
+task { container {
+    command: 'hunter2' args: ['--requirepass', 'hunter3'] healthcheck { test: ['CMD', 'ping', 'hunter4'] }
+    post_start { command: 'hunter5' } labels { key: 'login' value: 'hunter6' }
+} }
+release { command: 'hunter7' }
+"""
+
+
+@pytest.mark.parametrize(("user", "read"), [("ann", "1234567"), ("viewer", "16"), ("ben", "")])
+async def test_commands_stay_with_a_stacks_operators_and_labels_also_with_viewers(swarm, user, read):
+    await swarm.create("", "db", COMMANDS, "bank")
+    seen = await read_as(swarm, user, "db")
+    assert "".join(digit for digit in "1234567" if f"hunter{digit}" in str(seen)) == read
+    assert seen.spec.annotations.labels[STACK] == "bank"
+    guess = api.ListServicesRequest(filters={"labels": {"login": "hunter1"}})
+    assert len((await swarm.cluster.control.ListServices(guess, None)).services) == ("1" in read)
+
+
+async def test_hidden_commands_and_labels_are_never_written_back(swarm):
+    before = await swarm.create("", "db", COMMANDS, "bank")
+    read = (await read_as(swarm, "ben", "db")).spec
+    read.replicated.replicas = 3
+    after = (await swarm.do("ann", services.update_service, "db", copy(read))).spec
+    assert (after.task, after.annotations, after.release) == (
+        before.spec.task,
+        before.spec.annotations,
+        before.spec.release,
+    )
+    read.task.container.args.append("--verbose")
+    with pytest.raises(InvalidArgument, match="the command is hidden"):
+        await swarm.do("ann", services.update_service, "db", copy(read))
+    read.task.container.args[:] = ["new"]
+    read.annotations.labels["other"] = "(hidden)"
+    with pytest.raises(InvalidArgument, match="label other is hidden"):
+        await swarm.do("ann", services.update_service, "db", copy(read))
+    del read.annotations.labels["other"]
+    assert (await swarm.do("ann", services.update_service, "db", read)).spec.task.container.args == ["new"]
+
+
+@pytest.mark.parametrize(("stack", "readers"), [("shop", ["ben", "viewer"]), ("bank", ["viewer"]), ("", ["viewer"])])
+async def test_the_output_in_errors_is_read_like_a_log(swarm, stack, readers):
+    service = await swarm.create("", "web", "", stack)
+    error = "unhealthy: the health check failed, at last: exit code 1: two lines\nhunter2"
+    stored = [
+        Task(status={"error": error}, service_annotations=service.spec.annotations),
+        Problem(stack=stack, text=error),
+        SwarmEvent(attributes={"service": "web", "error": "the command ended with status 1: hunter2"}),
+        Rollout(id=service.id, message=error),
+        BackupStatus(service="web", restore_test={"error": "the service ended; its last output: hunter2"}),
+        stack_pb2.GetStackResponse(release={"members": [{"id": service.id}], "reason": error}),
+        as_config(stack_pb2.StoredRevision(stack=stack, number=1, outcome=error)),
+    ]
+    for user in ("ben", "viewer"):
+        act_as(swarm, user)
+        seen = [shown(one, swarm.cluster.store) for one in stored]
+        assert {"hunter2" in str(one) for one in seen} == {user in readers}, user
+        assert seen[1].text.startswith("unhealthy: the health check failed, at last: exit code 1: ")
