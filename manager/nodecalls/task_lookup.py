@@ -71,5 +71,5 @@ def _state(task: Task) -> str:
     words = [f"it is {short_name(task.status.state).lower()}"]
     if task.status.error:
         # Redaction does not cover the errors of calls, and any user can cause this one.
-        words.append(without_output(readable(task.status.error)))
+        words.append(readable(without_output(task.status.error)))
     return ", ".join(words)
