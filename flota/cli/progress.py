@@ -10,8 +10,10 @@ import asyncio
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import compress, count
+from operator import attrgetter
 
 from flota.cli.interrupts import continue_in_background
 from flota.cli.output.repeats import echo_new, remember_remark, without_remarks
@@ -27,6 +29,8 @@ from flota.v1.objects_pb2 import Service, Task
 
 _MAX_BARS = 20
 _BAR = 30
+# A display looks at all lines after each change of a task, so it skips those without a note outside the interpreter.
+_NOTE = attrgetter("note")
 
 
 class PlainDisplay(Display):
@@ -46,8 +50,8 @@ class PlainDisplay(Display):
         if progress.hint:
             self.note(prefix + _hint_line(progress))
             remember_remark(progress.hint)
-        for line in progress.lines:
-            if line.note and (name, line.cause) not in self._causes:
+        for line in _noted(progress):
+            if (name, line.cause) not in self._causes:
                 self._causes.add((name, line.cause))
                 self.note(f"{prefix}{line.place}/{progress.wanted}: {line.state}: {line.note}")
         self._once(
@@ -122,7 +126,7 @@ class LiveDisplay(Display):
         if not self._several and len(progress.lines) <= _MAX_BARS:
             lines += [bar(line, progress.wanted) for line in progress.lines]
         else:
-            lines += [f"{prefix}{line.place}: {line.note}" for line in progress.lines if line.note][:3]
+            lines += [f"{prefix}{line.place}: {line.note}" for line in _noted(progress)][:3]
         if left is not None:
             lines.append(prefix + (waiting_line(left) if left > 0 else f"verify: Service {name} converged"))
         return lines
@@ -144,12 +148,16 @@ def _without_repeats(progress: Progress) -> Progress:
 
     The message loses its hint, which gets a line of its own.
     """
-    summary, causes, lines = readable(progress.failure or progress.message), set(), []
-    for line in progress.lines:
-        is_repeated = line.note and (line.cause in causes or line.cause in summary)
-        lines.append(replace(line, note="") if is_repeated else line)
-        causes.add(line.cause)
+    summary, causes, lines = readable(progress.failure or progress.message), set(), list(progress.lines)
+    for index in compress(count(), map(_NOTE, progress.lines)):
+        if (cause := lines[index].cause) in causes or cause in summary:
+            lines[index] = replace(lines[index], note="")
+        causes.add(cause)
     return replace(progress, lines=tuple(lines), message=progress.message.replace(progress.hint, ""))
+
+
+def _noted(progress: Progress) -> Iterator[TaskLine]:
+    return filter(_NOTE, progress.lines)
 
 
 def _hint_line(progress: Progress) -> str:

@@ -104,11 +104,14 @@ class Waiter:
                 warn(warning)
 
     def _is_stable(self, view: View) -> bool:
+        kinds = {message.object.WhichOneof("kind") for message in view.changes}
+        only_tasks_changed = not view.is_first and kinds <= {"task", "rollout"}
         for service_id, convergence in self._services.items():
             if service_id not in view.services:
                 raise NotConverged(f"service {convergence.service.spec.annotations.name} was removed")
             convergence.service = view.services[service_id]
             convergence.nodes = view.nodes
+            convergence.only_tasks_changed = only_tasks_changed
             if view.is_first:
                 convergence.tasks.clear()
         for message in view.changes:

@@ -354,18 +354,13 @@ def has_failed_for_good(service: Service, tasks: Collection[Task], nodes: Nodes)
     return not is_active and any(slot.phase == Rollout.PHASE_FAILED for slot in survey(service, tasks, nodes).slots)
 
 
-def count_at(service: Service, slots: Collection[Slot], goal: Goal) -> int:
-    """The number of slots that meet a condition of `depends_on`."""
-    return sum(_meets(service, slot, goal) for slot in slots)
-
-
 def is_met(service: Service, surveyed: Survey, goal: Goal) -> bool:
     """Whether the service meets a condition of `depends_on`.
 
     Dependents do not wait for slots that lack a node, as long as another slot meets the condition. A job is complete
     only when all its tasks are.
     """
-    meeting = [slot for slot in surveyed.slots if _meets(service, slot, goal)]
+    meeting = [slot for slot in surveyed.slots if meets(service, slot, goal)]
     if is_job(service) and goal is not Goal.COMPLETED:
         return bool(meeting)
     skipped = sum(_is_dispensable(slot) for slot in surveyed.slots) if meeting and goal is not Goal.COMPLETED else 0
@@ -380,7 +375,8 @@ def _is_dispensable(slot: Slot) -> bool:
     return slot.is_unavailable and not any(map(is_started_and_wanted, others))
 
 
-def _meets(service: Service, slot: Slot, goal: Goal) -> bool:
+def meets(service: Service, slot: Slot, goal: Goal) -> bool:
+    """Whether the slot meets a condition of `depends_on`."""
     task = slot.task
     if goal is Goal.COMPLETED:
         completed = (other for other in slot.history if other.status.state == _COMPLETE)

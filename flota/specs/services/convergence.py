@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import chain
 
 from flota.model.task_states import is_release, is_terminal, is_wanted
 from flota.specs.incremental import Steps, at_once, select
@@ -15,10 +16,11 @@ from flota.specs.rollout.slots import (
     Nodes,
     Slot,
     Survey,
-    count_at,
     has_closed_ports,
     host_of,
+    is_global,
     is_met,
+    meets,
     state_word,
     survey_in_steps,
     way_back,
@@ -115,7 +117,15 @@ class Convergence:
     doubted: set[str] = field(default_factory=set)
     # The rollout used by the last call of `progress`.
     rollout: Rollout = field(default_factory=Rollout)
+    # The caller asserts that only `observe_task` has changed this object's inputs since the last call of `progress`.
+    # That call's results then hold for all other slots, so that a wait is linear in the number of changes.
+    only_tasks_changed: bool = False
+    _changed: list[Task] = field(default_factory=list)
     _survey: Survey = field(default_factory=lambda: Survey([], 0, []))
+    # By place: the surveyed slots, their lines, and the places that have reached the goal.
+    _slots: dict[str, Slot] = field(default_factory=dict)
+    _lines: dict[str, TaskLine] = field(default_factory=dict)
+    _done: set[str] = field(default_factory=set)
     # When the monitor time is expected to end, on the caller's clock.
     _stable_at: float = 0.0
     # The ids of the tasks that were last seen stopping, and the tasks that were killed during the wait.
@@ -128,6 +138,8 @@ class Convergence:
 
     def observe_task(self, task: Task, removed: bool = False) -> None:
         """Record that a task was created, updated or removed."""
+        if self.only_tasks_changed:
+            self._changed.append(task)
         if removed:
             self.tasks.pop(task.id, None)
         else:
@@ -139,12 +151,9 @@ class Convergence:
 
     def progress_in_steps(self, now: float = 0.0, *, lines: bool = True) -> Steps[Progress]:
         """Like `progress`, but yields so as not to block a manager's event loop."""
-        yield from self._note_kills()
-        service = self.service
-        found = self._survey = yield from survey_in_steps(service, self.tasks.values(), self.nodes)
-        if is_scheduled(service):
-            found = self._survey = Survey([], 0, [])
-        done, wanted = sum(slot.phase == Rollout.PHASE_SUCCEEDED for slot in found.slots), found.desired
+        yield from self._resurvey(lines)
+        service, found = self.service, self._survey
+        done, wanted = len(self._done), found.desired
         rollout = self._verdict()
         if rollout.stable_at != self.rollout.stable_at:
             self._stable_at = now + status.monitor_time(service)
@@ -154,7 +163,8 @@ class Convergence:
         is_doubted = done < rollout.ready or bool(self.doubted and any(map(self._is_unconfirmed, found.slots)))
         converged = status.is_converged(rollout) and not is_doubted
         if self.goal is not Goal.STABLE and not is_idle(service) and not is_scheduled(service):
-            done, converged = count_at(service, found.slots, self.goal), is_met(service, found, self.goal)
+            lacks_completions = self.goal is Goal.COMPLETED and done < wanted
+            converged = not lacks_completions and is_met(service, found, self.goal)
             wanted = min(1, wanted) if is_job(service) and self.goal is not Goal.COMPLETED else wanted
         is_by_update = updates.is_paused(service) or rollout.cause == RolloutCause.ROLLOUT_CAUSE_ROLLED_BACK
         failure = rollout.message if self._has_failed() and (is_by_update or not converged) else ""
@@ -162,17 +172,48 @@ class Convergence:
             done,
             wanted,
             "job tasks" if is_replicated_job and not is_idle(service) else "tasks",
-            tuple(map(self._line, sorted(found.slots, key=_order))) if lines else (),
+            tuple(map(self._lines.__getitem__, sorted(self._lines))) if lines else (),
             converged and not failure,
             failure,
             self._message(),
             rollout.failed_task_id,
         )
 
-    def _note_kills(self) -> Steps[None]:
-        self._killed += filter(was_killed, filter(None, map(self.tasks.get, self._stopping)))
-        stopping = yield from select(self.tasks.values(), lambda task: not is_wanted(task) and not is_terminal(task))
-        self._stopping = {task.id for task in stopping}
+    def _resurvey(self, lines: bool) -> Steps[None]:
+        """Survey the slots that may have changed."""
+        service, changed, self._changed = self.service, self._changed, []
+        # The survey of a global service depends on all of its tasks.
+        if self.only_tasks_changed and not is_global(service):
+            places = set(map(_place, changed))
+            former = (task for place in places if place in self._slots for task in self._slots[place].history)
+            ids = dict.fromkeys(task.id for task in chain(former, changed))
+        else:
+            self._slots, self._lines, self._done = {}, {}, set()
+            places, ids = set(), dict.fromkeys(chain(self.tasks, self._stopping))
+        tasks = list(filter(None, map(self.tasks.get, ids)))
+        yield from self._note_kills(ids, tasks)
+        part = Survey([], 0, []) if is_scheduled(service) else (yield from survey_in_steps(service, tasks, self.nodes))
+        slots = {_place(slot.task): slot for slot in part.slots}
+        for place in places - slots.keys():
+            self._slots.pop(place, None)
+            self._lines.pop(place, None)
+        self._slots |= slots
+        self._lines |= {place: self._line(slot) for place, slot in slots.items()} if lines else {}
+        self._done -= places
+        self._done.update(place for place, slot in slots.items() if self._is_done(slot))
+        self._survey = replace(part, slots=list(self._slots.values()))
+
+    def _is_done(self, slot: Slot) -> bool:
+        if self.goal is Goal.STABLE:
+            return slot.phase == Rollout.PHASE_SUCCEEDED
+        return meets(self.service, slot, self.goal)
+
+    def _note_kills(self, ids: Iterable[str], tasks: list[Task]) -> Steps[None]:
+        """Look at the tasks with these ids, of which `tasks` still exist."""
+        self._killed += (task for task in tasks if task.id in self._stopping and was_killed(task))
+        stopping = yield from select(tasks, lambda task: not is_wanted(task) and not is_terminal(task))
+        self._stopping.difference_update(ids)
+        self._stopping.update(task.id for task in stopping)
 
     def _verdict(self) -> Rollout:
         """Return the part of the stored rollout that concerns this wait."""
@@ -206,7 +247,7 @@ class Convergence:
             return f"{text}, {self.rollout.message}"
         if status.awaits_node_for_command(self.rollout):
             return self.rollout.message
-        for line in map(self._line, sorted(self._survey.slots, key=_order)):
+        for line in (self._line(self._slots[place]) for place in sorted(self._slots)):
             if line.tenths < _STEPS[TaskState.TASK_STATE_RUNNING]:
                 note = f": {line.note}" if line.note else ""
                 return f"{text}, {self.service.spec.annotations.name}.{line.place} is {line.state}{note}"
@@ -292,5 +333,6 @@ class Convergence:
         return TaskLine(str(task.slot or host), state, tenths, host if task.slot else "", note, last_error)
 
 
-def _order(slot: Slot) -> tuple[int, str]:
-    return slot.task.slot, slot.task.node_id
+def _place(task: Task) -> str:
+    """Return a key for the task's slot, or for its node if it has none, that sorts slots by number."""
+    return f"{task.slot:020}{'' if task.slot else task.node_id}"

@@ -1,5 +1,6 @@
 """Tests how `Convergence` derives a service's progress and failures from its tasks."""
 
+import random
 from types import SimpleNamespace
 from typing import Any
 
@@ -510,3 +511,27 @@ def test_a_dependency_is_shown_at_once() -> None:
     observer = SimpleNamespace(show=lambda name, progress, _: shown.append(progress.message))
     Stability({"s": watch(web)}, 0.0, None).check(0.0, observer)
     assert shown == ["waits for service db"]
+
+
+@pytest.mark.parametrize("goal", Goal)
+@pytest.mark.parametrize("is_job", [False, True])
+def test_surveying_only_changed_slots_gives_the_progress_of_a_full_survey(goal: Goal, is_job: bool) -> None:
+    of, chance = service(4), random.Random(1)
+    if is_job:
+        of.spec.replicated_job.total_completions = 4
+    task, partial, full = Tasks(of), Evaluated(of, goal=goal), Evaluated(of, goal=goal)
+    partial.progress()
+    partial.only_tasks_changed = True
+    for _ in range(300):
+        for _ in range(chance.randrange(3)):
+            state = chance.choice([STARTING, RUNNING, RUNNING, COMPLETE, FAILED, SHUTDOWN])
+            new = task(chance.randint(1, 4), state, chance.choice([RUNNING, RUNNING, SHUTDOWN]))
+            new.status.container.exit_code = chance.choice([0, 137])
+            is_removed = False
+            if len(full.tasks) > chance.randrange(12):
+                old = chance.choice(list(full.tasks.values()))
+                new.id, new.slot, is_removed = old.id, old.slot, chance.random() < 0.5
+            partial.observe_task(new, is_removed)
+            full.observe_task(new, is_removed)
+        assert partial.progress() == full.progress()
+        assert sorted(partial.warnings()) == sorted(full.warnings())
