@@ -1,4 +1,4 @@
-"""Reads the paths of a project that services mount: tells files from data folders, and hashes and copies the files.
+"""Reads the paths of a project that services mount: tells files from data folders, and hashes and packs the files.
 
 Like git, it keeps only a file's content and executable bit, and a link's target. Functions raise OSError.
 """
@@ -8,12 +8,12 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import shutil
 import stat
-from collections.abc import Collection, Iterator
+import tarfile
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import BinaryIO, Protocol
 
 from flota.specs.image_ownership import files_repository
 
@@ -21,6 +21,9 @@ from flota.specs.image_ownership import files_repository
 MAX_BYTES, MAX_FILES = 1 << 30, 200_000
 # The name of the shipped file or folder in its image.
 CONTENT = "content"
+_CHUNK = 64 << 10
+# In a layer, a name with this prefix deletes a file.
+_WHITEOUT = ".wh."
 _PLACEHOLDERS = frozenset({".ds_store", ".empty", ".git-keep", ".gitignore", ".gitkeep", ".keep", ".placeholder"})
 _NOTES = frozenset({"readme", "readme.md", "readme.txt"})
 _CONFIGURATION = re.compile(
@@ -71,35 +74,82 @@ class Shipment:
             if count > MAX_FILES or size > MAX_BYTES:
                 raise ValueError(f"it has more than {MAX_FILES:,} files or {MAX_BYTES >> 30}GiB")
             origin.check_complete(one)
-            content = os.readlink(one) if stat.S_ISLNK(status.st_mode) else ""
-            if stat.S_ISREG(status.st_mode):
-                with one.open("rb") as file:
-                    content = hashlib.file_digest(file, "sha256").hexdigest()
-            facts = str(one.relative_to(path)), stat.S_IFMT(status.st_mode), _mode(status), content
-            digest.update(ascii(facts).encode())
+            digest.update(_facts(path, one, status))
         return cls(f"{files_repository(stack)}:{digest.hexdigest()[:32]}", shown, path, excluded)
 
-    def copy_to(self, folder: Path) -> None:
-        """Copy the files to CONTENT in an empty folder."""
-        for one, status in entries(self.path, self.excluded | {folder}):
-            target = folder / CONTENT / one.relative_to(self.path)
-            if stat.S_ISDIR(status.st_mode):
-                target.mkdir()
-            else:
-                shutil.copyfile(one, target, follow_symlinks=False)
-            if not target.is_symlink():
-                target.chmod(_mode(status))
+    def pack(self, archive: Path, time: int) -> str:
+        """Write a layer's tar in which the files are CONTENT and were modified at `time`. Also raises ValueError.
+
+        Returns a digest of the packed files without their time. They may have changed since `of`.
+        """
+        digest = hashlib.sha256()
+        with archive.open("xb", _CHUNK) as tar:
+            for one, status in entries(self.path, self.excluded | {archive.parent}):
+                entry = tarfile.TarInfo(f"{CONTENT}/{_name(self.path, one)}".removesuffix("/."))
+                if one.name.startswith(_WHITEOUT) and one != self.path:
+                    raise ValueError(f"/{entry.name}: in an image no name can begin with {_WHITEOUT}")
+                entry.mode, entry.mtime = _mode(status), time
+                if stat.S_ISREG(status.st_mode):
+                    entry.size = status.st_size
+                    digest.update(_facts(self.path, one, status, _written(tar, entry, _content(one))))
+                    continue
+                entry.type = tarfile.DIRTYPE
+                if stat.S_ISLNK(status.st_mode):
+                    entry.type, entry.mode, entry.linkname = tarfile.SYMTYPE, 0o777, os.readlink(one)
+                tar.write(entry.tobuf(tarfile.GNU_FORMAT))
+                digest.update(_facts(self.path, one, status))
+            tar.write(bytes(2 * tarfile.BLOCKSIZE))
+        return digest.hexdigest()
+
+
+def _facts(top: Path, path: Path, status: os.stat_result, parts: Iterable[bytes] | None = None) -> bytes:
+    """Describe an entry for a digest. `parts` is the content of a file, if the caller reads it anyway."""
+    content = os.readlink(path) if stat.S_ISLNK(status.st_mode) else ""
+    if stat.S_ISREG(status.st_mode):
+        digest = hashlib.sha256()
+        for part in parts or _content(path):
+            digest.update(part)
+        content = digest.hexdigest()
+    return ascii((_name(top, path), stat.S_IFMT(status.st_mode), _mode(status), content)).encode()
+
+
+def _name(top: Path, path: Path) -> str:
+    """Like `path.relative_to(top)` for absolute paths. That takes longer than hashing a small file."""
+    return str(path).removeprefix(str(top)).lstrip("/") or "."
+
+
+def _content(path: Path) -> Iterator[bytes]:
+    with open(path, "rb", buffering=0) as file:
+        while part := file.read(_CHUNK):
+            yield part
+
+
+def _written(tar: BinaryIO, entry: tarfile.TarInfo, parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Add a file to the tar, and yield its parts as they are written."""
+    header, size = entry.tobuf(tarfile.GNU_FORMAT), 0
+    tar.write(header)
+    for part in parts:
+        size += tar.write(part)
+        yield part
+    if size != entry.size:
+        # A program is writing to the file, as to a log.
+        entry.size = size
+        tar.seek(-size - len(header), os.SEEK_CUR)
+        tar.write(entry.tobuf(tarfile.GNU_FORMAT))
+        tar.seek(size, os.SEEK_CUR)
+    tar.write(bytes(-size % tarfile.BLOCKSIZE))
 
 
 def entries(path: Path, excluded: Collection[Path] = ()) -> Iterator[tuple[Path, os.stat_result]]:
     """Yield `path` and the folders, files and links below it, parents first and in a stable order."""
     waiting = [path]
     while waiting:
-        status = (one := waiting.pop()).lstat()
+        status = os.lstat(one := waiting.pop())
         if stat.S_IFMT(status.st_mode) in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
             yield one, status
         if stat.S_ISDIR(status.st_mode):
-            waiting += sorted(each for each in one.iterdir() if each.name != ".git" and each not in excluded)
+            left_out = {".git", *(each.name for each in excluded if each.parent == one)}
+            waiting += sorted((each for each in one.iterdir() if each.name not in left_out), key=str)
 
 
 def is_placeholder(name: str, *, is_written: bool) -> bool:

@@ -1,6 +1,7 @@
 """COPY, ADD and WORKDIR, which the worker runs without a container. Functions raise ValueError (for users), OSError."""
 
 import os
+import stat
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -59,14 +60,32 @@ async def copy(build: Build, draft: Draft, one: Instruction, origins: Origins) -
     if not quick or not await build.cached(draft, quick[0]):
         async with build.workspace() as space:
             selected = await _select(build, space, wanted, await space.readable(origin.tree))
-            key = build.key(draft, "COPY", replace(wanted, checksum=""), await in_thread(sources.digest_of, selected))
-            async with build.group.turn(key):
-                if not await build.cached(draft, key, quick):
-                    await build.commit(draft, [key, *quick], await _write(space, draft, wanted, selected))
+            if build.client.options.layer_key:
+                await _add_layer(build, draft, selected)
+            else:
+                await _add_files(build, draft, space, wanted, selected, quick)
     flags = [f"--{name}={value}" for name, value in (("chown", wanted.owner), ("chmod", wanted.mode)) if value]
     names = [*map(remote.shown, wanted.paths), *(f"<<{name}" for name, _ in wanted.inline)]
     history_words = [one.keyword, *["--parents"] * wanted.parents, *flags, *names, draft.expand(one.arguments[-1])]
     draft.record(" ".join(history_words), layer=True)
+
+
+async def _add_files(
+    build: Build, draft: Draft, space: Workspace, wanted: _Copy, selected: list[Source], quick: list[str]
+) -> None:
+    key = build.key(draft, "COPY", replace(wanted, checksum=""), await in_thread(sources.digest_of, selected))
+    async with build.group.turn(key):
+        if not await build.cached(draft, key, quick):
+            await build.commit(draft, [key, *quick], await _write(space, draft, wanted, selected))
+
+
+async def _add_layer(build: Build, draft: Draft, selected: list[Source]) -> None:
+    """Store an archive that the client has packed as a layer, which saves unpacking and packing it first."""
+    if draft.snapshot.layers or len(selected) != 1 or not stat.S_ISREG(selected[0].entries[0].status.st_mode):
+        raise ValueError("a build with a layer key adds one archive to scratch")
+    key = build.key(draft, "LAYER", build.client.options.layer_key)
+    if not await build.cached(draft, key):
+        await build.commit_archive(draft, [key], selected[0].path)
 
 
 def _read(draft: Draft, one: Instruction) -> _Copy:

@@ -15,6 +15,7 @@ from tempfile import TemporaryFile
 from typing import BinaryIO, Protocol, TypeVar
 
 from flota.base.background import in_thread
+from flota.base.files.fingerprints import content_digest
 from flota.base.wall_time import wall_time
 from flota.overlay import Sandbox
 from flota.v1.objects_pb2 import Task
@@ -146,14 +147,24 @@ class Build:
 
     async def commit(self, draft: Draft, keys: Sequence[str], changes: Path) -> None:
         """Add the directory `changes` to the draft as a layer, and cache it. Raises ValueError, OSError, FlotaError."""
-        if len(draft.snapshot.layers) >= _MAX_LAYERS:
-            raise ValueError(f"an image has at most {_MAX_LAYERS} layers")
-        await self.free_up_space()
+        await self._prepare_layer(draft)
         async with temporary_file(self.place) as tar:
             diff_id = await in_thread(write_layer, changes, tar)
             # Delete the changes before the layer is unpacked, so that the disk holds at most two copies.
             await in_thread(mounts.delete, changes)
             self._advance(draft, keys, await self.layers.add(draft.snapshot, diff_id, tar), wall_time())
+
+    async def commit_archive(self, draft: Draft, keys: Sequence[str], archive: Path) -> None:
+        """Like `commit`, for a plain tar that is the layer."""
+        await self._prepare_layer(draft)
+        diff_id = f"sha256:{(await in_thread(content_digest, str(archive))).hex()}"
+        with await in_thread(archive.open, "rb") as tar:
+            self._advance(draft, keys, await self.layers.add(draft.snapshot, diff_id, tar), wall_time())
+
+    async def _prepare_layer(self, draft: Draft) -> None:
+        if len(draft.snapshot.layers) >= _MAX_LAYERS:
+            raise ValueError(f"an image has at most {_MAX_LAYERS} layers")
+        await self.free_up_space()
 
     def _advance(self, draft: Draft, keys: Sequence[str], result: Snapshot, created: float) -> None:
         self.layers.remember([*keys, self.position] if self.position else keys, result, created)

@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
+from flota.base.wall_time import wall_time
 from flota.client.building import Options, build
 from flota.client.errors import ClientError
 from flota.specs.image_ownership import BUILT_FOR
@@ -21,18 +22,21 @@ if TYPE_CHECKING:
     from flota.stacks.model import Stack
     from flota.stacks.project_files import Shipment
 
-_DOCKERFILE = b"FROM scratch\nCOPY . /\n"
+_ARCHIVE = "files.tar"
+_DOCKERFILE = f"FROM scratch\nADD {_ARCHIVE} /\n".encode()
 
 
 async def ship(session: Session, stack: str, one: Shipment, scratch: Path | None = None) -> str:
-    """Build the image, with a temporary copy of the files in `scratch`. Returns NAME@ID. Raises ClientError."""
+    """Build the image, with a temporary archive of the files in `scratch`. Returns NAME@ID. Raises ClientError."""
     options = Options(references=[one.image], labels={BUILT_FOR: stack}, confined_to=stack)
     options.series = f"{stack}/{one.shown}"
     with TemporaryDirectory(dir=scratch) as folder:
         try:
-            await asyncio.to_thread(one.copy_to, Path(folder))
+            options.layer_key = await asyncio.to_thread(one.pack, Path(folder, _ARCHIVE), int(wall_time()))
         except OSError as error:
             raise ClientError(f"cannot copy {one.shown}: {error.strerror}") from None
+        except ValueError as error:
+            raise ClientError(f"cannot ship {one.shown}: {error}") from None
         image = await build(session, Path(folder), None, options, text=_DOCKERFILE, on_other_node=session.remote)
     return f"{one.image}@{image.id}"
 

@@ -2,12 +2,15 @@
 
 import os
 import subprocess
+import tarfile
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
 from flota.cli.failures import CommandFailed
 from flota.cli.stack.project import load_stack
+from flota.stacks import project_files
 from flota.stacks.model import Stack
 from flota.stacks.orphaned_data import deployed_storage, orphaned_data
 from flota.v1.objects_pb2 import Node, Service
@@ -125,8 +128,72 @@ def test_data_of_this_machine_is_not_shipped(prepare: str) -> None:
     stack = stack_with("./data:/data, .:/app")
     assert stack.local_data == {"shop_data": "./data"}
     (copy := Path("copy").absolute()).mkdir()
-    stack.shipments[0].copy_to(copy)
-    assert sorted(os.listdir(copy / "content")) == ["compose.yml", "conf"]
+    stack.shipments[0].pack(copy / "files.tar", 1)
+    with tarfile.open(copy / "files.tar") as tar:
+        assert sorted(tar.getnames()) == ["content", "content/compose.yml", "content/conf", "content/conf/site"]
+
+
+def packed(volume: str, time: int = 7) -> tuple[str, dict[str, tuple[int, int, bytes | str]]]:
+    with TemporaryDirectory() as folder:
+        key = stack_with(volume).shipments[0].pack(Path(folder, "files.tar"), time)
+        with tarfile.open(Path(folder, "files.tar")) as tar:
+            return key, {
+                one.name: (one.mode, one.mtime, tar.extractfile(one).read() if one.isreg() else one.linkname)
+                for one in tar
+            }
+
+
+def test_an_archive_has_contents_links_and_executable_bits() -> None:
+    long, large = "ñ" * 120, os.urandom(200_001)
+    write("site/.env", f"site/bin/{long}")
+    Path("site/.env").write_bytes(large)
+    Path("site/bin", long).write_bytes(b"")
+    Path("site/bin", long).chmod(0o4700)
+    Path("site/link").symlink_to(f"bin/{long}")
+    assert packed("./site:/site:ro")[1] == {
+        "content": (0o755, 7, ""),
+        "content/.env": (0o644, 7, large),
+        "content/bin": (0o755, 7, ""),
+        f"content/bin/{long}": (0o755, 7, b""),
+        "content/link": (0o777, 7, f"bin/{long}"),
+    }
+    assert packed("./site/.env:/env:ro")[1] == {"content": (0o644, 7, large)}
+
+
+def test_a_change_that_keeps_size_and_time_is_shipped() -> None:
+    write("site/page")
+    page = Path("site/page")
+    page.write_text("one")
+    before, image, key = page.stat(), stack_with("./site:/site:ro").shipments[0].image, packed("./site:/site:ro")[0]
+    assert packed("./site:/site:ro", time=8)[0] == key
+    page.write_text("two")
+    os.utime(page, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert stack_with("./site:/site:ro").shipments[0].image != image
+    assert packed("./site:/site:ro")[0] != key
+
+
+@pytest.mark.parametrize("text", ["", "longer" * 200])
+def test_a_file_that_changes_while_it_is_packed_leaves_a_whole_archive(text: str, monkeypatch) -> None:
+    write("site/a", "site/log", "site/z")
+    walk = project_files.entries
+
+    def changing(*arguments):
+        for path, status in walk(*arguments):
+            if path.name == "log":
+                path.write_text(text)
+            yield path, status
+            Path("site/log").write_text("short")
+
+    monkeypatch.setattr(project_files, "entries", changing)
+    files = packed("./site:/site:ro")[1]
+    assert (len(files), files["content/log"][2]) == (4, text.encode())
+
+
+def test_a_name_that_a_layer_takes_for_a_deletion_is_refused() -> None:
+    write("site/.wh.page")
+    with pytest.raises(ValueError, match=r"no name can begin with \.wh\."):
+        packed("./site:/site:ro")
+    assert list(packed("./site/.wh.page:/page:ro")[1]) == ["content"]
 
 
 def remedies(old: Stack, new: Stack, volumes: tuple[str, ...] = (), never_ran: tuple[str, ...] = ()) -> list[str]:
