@@ -62,9 +62,9 @@ class Streaming:
         """Write with backpressure."""
         await self.response.write(data)
 
-    async def line(self, value: Any) -> None:
-        """Write one line of JSON."""
-        await self.write(json.dumps(value, separators=(",", ":")).encode() + b"\r\n")
+    async def line(self, *values: Any) -> None:
+        """Write one line of JSON for each value."""
+        await self.write("".join(json.dumps(value, separators=(",", ":")) + "\r\n" for value in values).encode())
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

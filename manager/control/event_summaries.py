@@ -5,7 +5,8 @@ from flota.manager.store.schema import KINDS
 from flota.manager.store.summaries import Change
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 
-KINDS_WITH_EVENTS = tuple(kind.word for kind in KINDS.values() if kind.summary)
+# By the word of each kind that has events: the kind that these events name.
+EVENT_KINDS = {kind.word: kind.event_type or kind.word for kind in KINDS.values() if kind.summary}
 _ACTIONS = {
     StoreAction.KIND_CREATE: "create",
     StoreAction.KIND_UPDATE: "update",
@@ -25,7 +26,7 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
     action, attributes = summary
     made = SwarmEvent(
         at=event.at,
-        kind=kind.event_type or kind.word,
+        kind=EVENT_KINDS[kind.word],
         action=action,
         id=event.object.id,
         attributes={key: value for key, value in attributes.items() if value},

@@ -5,13 +5,15 @@ Past events come from the recent changes that the store retains, preceded by the
 
 import asyncio
 from collections.abc import AsyncIterator
+from itertools import chain, islice
 from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.control.base import ControlBase
-from flota.manager.control.event_summaries import KINDS_WITH_EVENTS, summarize
+from flota.manager.control.event_summaries import EVENT_KINDS, summarize
 from flota.manager.control.watch import EventBuffer, Selection
+from flota.rpc.batches import as_sent
 from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
@@ -38,21 +40,26 @@ class Events(ControlBase):
         until = _nanoseconds(request.until) if request.HasField("until") else None
         if since is not None and until is not None and until < since:
             raise InvalidArgument("since is later than until")
+        kinds = set(request.kinds or EVENT_KINDS.values())
+        for kind in sorted(kinds.difference(EVENT_KINDS.values())):
+            raise InvalidArgument.of("event kind", kind, f"allowed are {', '.join(sorted(EVENT_KINDS.values()))}")
+        words = [word for word, kind in EVENT_KINDS.items() if kind in kinds]
         store = await self._fresh()
-        with store.watch(*KINDS_WITH_EVENTS, after=store.kept_since if since is not None else None) as watcher:
+        with store.watch(*words, after=store.kept_since if since is not None else None) as watcher:
             before, past = store.earlier_events if since is not None else (), watcher.take()
             buffer = EventBuffer(self.max_waiting)
             self._streams.add(buffer)
             pump = asyncio.create_task(buffer.fill(watcher, _Everything(())))
             try:
-                for event in before:
-                    if _within(event.at, since, until):
-                        yield event
-                for index, change in enumerate(change for batch in past for change in batch()):
-                    if index % _AT_ONCE == _AT_ONCE - 1:
-                        await asyncio.sleep(0)
-                    if _within(change.at, since, until) and (summary := summarize(change, store)) is not None:
-                        yield summary
+                earlier = (event for event in before if event.kind in kinds and _within(event.at, since, until))
+                for message in as_sent(earlier, in_batches=request.in_batches):
+                    yield message
+                changes = chain.from_iterable(batch() for batch in past)
+                while some := list(islice(changes, _AT_ONCE)):
+                    events = (summarize(change, store) for change in some if _within(change.at, since, until))
+                    for message in as_sent(filter(None, events), in_batches=request.in_batches):
+                        yield message
+                    await asyncio.sleep(0)
                 while request.follow:
                     change = await buffer.take()
                     if until is not None and _nanoseconds(change.at) > until:

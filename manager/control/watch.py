@@ -14,6 +14,7 @@ from typing import Any
 from flota.manager.control.base import ControlBase
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.manager.store.schema import KINDS, StoreObject, wrap_into
+from flota.rpc.batches import as_sent
 from flota.rpc.errors import FlotaError, InvalidArgument, ResourceExhausted, Unavailable
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.objects_pb2 import Task
@@ -21,9 +22,6 @@ from flota.v1.store_pb2 import StoreAction
 
 # The limit on buffered changes per client.
 MAX_WAITING = 20_000
-# Limits of one batched message: the number of changes, and their size in bytes.
-_BATCH = 500
-_BATCH_BYTES = 1 << 20
 _WATCHABLE = tuple(kind.word for kind in KINDS.values() if kind.watchable)
 
 
@@ -131,15 +129,15 @@ class Watch(ControlBase):
             # The stream owns this task, and cancels and awaits it however the stream ends.
             pump = asyncio.create_task(buffer.fill(watcher, selection))
             try:
-                for message in _sent(request, (_created(obj) for obj in existing)):
+                for message in as_sent(map(_created, existing), in_batches=request.in_batches):
                     yield message
                 if request.include_existing:
                     mark = WatchMessage()
                     mark.version.index = version
                     yield mark
                 while True:
-                    event = await buffer.take()
-                    for message in _sent(request, map(_message, chain([event], buffer.waiting()))):
+                    changes = chain([await buffer.take()], buffer.waiting())
+                    for message in as_sent(map(_message, changes), in_batches=request.in_batches):
                         yield message
             finally:
                 self._streams.discard(buffer)
@@ -183,22 +181,3 @@ def _changed(kind: "StoreAction.Kind.ValueType", obj: StoreObject, version: int)
     wrap_into(message.object, obj)
     message.version.index = version
     return message
-
-
-def _sent(request: WatchRequest, changes: Iterable[WatchMessage]) -> Iterator[WatchMessage]:
-    """Yield the changes, batched if the client accepts batches.
-
-    Each message costs an event loop iteration in both the manager and the client.
-    """
-    if not request.in_batches:
-        yield from changes
-        return
-    batch, size = WatchMessage(), 0
-    for change in changes:
-        size += change.ByteSize()
-        batch.batch.append(change)
-        if size > _BATCH_BYTES or len(batch.batch) == _BATCH:
-            yield batch
-            batch, size = WatchMessage(), 0
-    if batch.batch:
-        yield batch

@@ -23,6 +23,7 @@ from flota.docker_api.http import Call, Route
 from flota.docker_api.streams import Streaming
 from flota.docker_api.translation.events import KINDS, Event, event_of, events_of
 from flota.docker_api.translation.machine import is_manager
+from flota.rpc.batches import unbatched
 from flota.rpc.errors import InvalidArgument
 from flota.rpc.resuming import is_stream_lost, resumed
 from flota.specs.docker_api.filters import passes
@@ -62,11 +63,11 @@ async def events(call: Call) -> web.StreamResponse:
     containers, past = await _opened_containers(call, since)
     async with Streaming(call, "application/json") as out:
         if watch is not None and since is not None:
-            request, cursor = EventsRequest(since=since, until=until), EventCursor()
-            past += [one async for one in resumed(lambda: _past(call, request, version, cursor), retry_first=True)]
-        for at, event in sorted(past, key=lambda one: one[0]):
-            if _passes(event, wanted) and (until is None or at <= until.ToNanoseconds()):
-                await out.line(event.shape(at))
+            cursor = EventCursor()
+            past += [one async for one in resumed(lambda: _past(call, since, until, version, cursor), retry_first=True)]
+        past.sort(key=lambda one: one[0])
+        past = [one for one in past if until is None or one[0] <= until.ToNanoseconds()]
+        await out.line(*(event.shape(at) for at, event in past if _passes(event, wanted)))
         following = [asyncio.create_task(_follow_containers(call, containers, out, wanted))]
         if watch is not None:
             following.append(asyncio.create_task(_follow(call, watch, version, out, wanted)))
@@ -109,22 +110,23 @@ async def _follow_containers(call: Call, watch: Any, out: Streaming, wanted: Fil
 
 
 async def _past(
-    call: Call, request: EventsRequest, version: int, cursor: EventCursor
+    call: Call, since: Timestamp, until: Timestamp | None, version: int, cursor: EventCursor
 ) -> AsyncIterator[tuple[int, Event]]:
     """Yield the managers' retained events with their times, from the cursor to the version where a watch begins."""
-    async for message in call.backend.control.Events(request):
-        index = message.version.index
-        if message.kind in KINDS and index <= version and cursor.advance(index, message.kind, message.id):
-            yield message.at.ToNanoseconds(), Event(message.kind, message.action, message.id, dict(message.attributes))
+    request = EventsRequest(since=since, until=until, kinds=KINDS, in_batches=True)
+    async for batch in call.backend.control.Events(request):
+        for one in unbatched(batch):
+            index = one.version.index
+            if one.kind in KINDS and index <= version and cursor.advance(index, one.kind, one.id):
+                yield one.at.ToNanoseconds(), Event(one.kind, one.action, one.id, dict(one.attributes))
 
 
 async def _opened(call: Call) -> tuple[Any, int]:
     """Open a watch and skip the current state. Return the watch and the store version at which it starts."""
-    watch = call.backend.control.Watch(
-        WatchRequest(selectors=[WatchRequest.Selector(kind=kind) for kind in KINDS], include_existing=True)
-    )
+    selectors = [WatchRequest.Selector(kind=kind) for kind in KINDS]
+    watch = call.backend.control.Watch(WatchRequest(selectors=selectors, include_existing=True, in_batches=True))
     async for message in watch:
-        if not message.kind:
+        if not message.kind and not message.batch:
             return watch, message.version.index
     return watch, 0
 
@@ -138,15 +140,16 @@ async def _follow(call: Call, watch: Any, version: int, out: Streaming, wanted: 
         try:
             if watch is None:
                 watch, version = await _opened(call)
-                async for missed in _past(call, EventsRequest(since=Timestamp()), version, cursor):
+                async for missed in _past(call, Timestamp(), None, version, cursor):
                     yield missed
             cursor.start_at(version + 1)
-            async for message in watch:
-                # Record changes without an event too, because the retained events include some of them.
-                kind = message.object.WhichOneof("kind")
-                cursor.advance(message.version.index, kind, getattr(message.object, kind).id)
-                for event in events_of(message):
-                    yield wall_time_ns(), event
+            async for batch in watch:
+                for message in unbatched(batch):
+                    # Record changes without an event too, because the retained events include some of them.
+                    kind = message.object.WhichOneof("kind")
+                    cursor.advance(message.version.index, kind, getattr(message.object, kind).id)
+                    for event in events_of(message):
+                        yield wall_time_ns(), event
         finally:
             if watch is not None:
                 watch.cancel()

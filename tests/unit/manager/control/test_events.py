@@ -154,3 +154,16 @@ async def test_follow_streams_new_events_until_leadership_is_lost(cluster: Contr
     await asyncio.gather(running, return_exceptions=True)
     with refused(Unavailable, "this manager does not lead any longer…"):
         await anext(stream)
+
+
+async def test_past_events_can_be_limited_to_kinds_and_sent_in_batches(cluster: ControlPlane) -> None:
+    await cluster.add_node("w1")
+    for name in ("web", "api"):
+        await create_service(cluster, name)
+        await cluster.add_task(name, 1, "w1", TaskState.TASK_STATE_RUNNING)
+    everything = await past(cluster)
+    assert await past(cluster, in_batches=True) == [SwarmEvent(batch=everything)]
+    wanted = [event for event in everything if event.kind in ("service", "node")]
+    assert await past(cluster, kinds=["service", "node"]) == wanted != everything
+    with refused(InvalidArgument, "invalid event kind…"):
+        await past(cluster, kinds=["services"])
