@@ -18,7 +18,14 @@ from flota.docker_api.http import BACKEND, Call
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.ownership import STACK
 from flota.stacks import lost_writers
-from flota.v1.control_pb2 import CheckChangesRequest, ListFilters, ListServicesRequest, RemoveServiceRequest
+from flota.v1.control_pb2 import (
+    CheckChangesRequest,
+    GetServiceRequest,
+    ListFilters,
+    ListServicesRequest,
+    RemoveServiceRequest,
+)
+from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
 from flota.v1.objects_pb2 import Service
 
 
@@ -32,6 +39,10 @@ class _Deploy:
     waiting: list[Service] = field(default_factory=list)
     # The names of the services that have been removed or written.
     done: list[str] = field(default_factory=list)
+    # The listing on which the client bases its updates, by id.
+    to_update: dict[str, Service] = field(default_factory=dict)
+    # By reference and login. The client resolves an image again for each service that uses it.
+    images: dict[tuple[str, str], ResolveImageResponse] = field(default_factory=dict)
 
 
 # By the task that serves the connection.
@@ -59,8 +70,27 @@ def on_info(call: Call) -> None:
 
 def on_service_list(call: Call, services: Iterable[Service]) -> None:
     """Note a listing of a stack's services."""
-    if not (deploy := _of(call)).has_listed_networks:
-        deploy.listed = {service.id: service for service in services}
+    deploy, by_id = _of(call), {service.id: service for service in services}
+    if deploy.has_listed_networks:
+        deploy.to_update, deploy.images = by_id, {}
+    else:
+        deploy.listed = by_id
+
+
+async def service_to_update(call: Call) -> Service:
+    """Return the request's service. A deploy has just listed it, and the leader refuses an outdated version."""
+    listed = _of(call).to_update.pop(call.name(), None)
+    if listed is not None and listed.meta.version.index == call.object_version():
+        return listed
+    return (await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))).service
+
+
+async def resolve_image(call: Call, request: ResolveImageRequest) -> ResolveImageResponse:
+    """Resolve an image, once for all services of a deploy."""
+    images = _of(call).images if is_deploying(call) else {}
+    if (key := (request.reference, request.registry_auth)) not in images:
+        images[key] = await call.backend.agent.ResolveImage(request)
+    return images[key]
 
 
 def holds_removal(call: Call) -> bool:

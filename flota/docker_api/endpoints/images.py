@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 from aiohttp import web
 
-from flota.docker_api import local_containers, selection
+from flota.docker_api import deploy_progress, local_containers, selection
 from flota.docker_api.failures import HttpFailure, failure_of
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.streams import Streaming, passed_on
@@ -263,7 +263,7 @@ async def distribution(call: Call) -> web.StreamResponse:
     """Digest and platforms of an image in its registry."""
     request = ResolveImageRequest(reference=call.name("name"), registry_auth=call.registry_auth())
     try:
-        found = await call.backend.agent.ResolveImage(request)
+        found = await deploy_progress.resolve_image(call, request)
     except grpc.aio.AioRpcError as error:
         if error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE):
             call.backend.image_warnings.note(request.reference, error.details() or "")

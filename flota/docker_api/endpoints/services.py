@@ -91,10 +91,15 @@ async def _stay_on_default_network(call: Call, asked: ServiceSpec, stored: Servi
     """
     if not asked.task.networks or not call.is_from_docker:
         return []
+    # Most services would show their first network even if it were the default, which saves listing the networks.
+    first = next((one.target for one in stored.spec.task.networks), "")
+    if "Networks" in _shown(stored, first, defaults=False)["Spec"]["TaskTemplate"]:
+        return []
     default = await _default_network(call, [stored])
-    was_hidden = "Networks" not in _shown(stored, default, defaults=False)["Spec"]["TaskTemplate"]
-    if not (default and was_hidden) or any(
-        one.target in (default, DEFAULT_NETWORK, HOST, NONE) for one in asked.task.networks
+    if (
+        not default
+        or first not in ("", default)
+        or any(one.target in (default, DEFAULT_NETWORK, HOST, NONE) for one in asked.task.networks)
     ):
         return []
     asked.task.networks.insert(0, NetworkAttachmentConfig(target=default))
@@ -138,27 +143,27 @@ async def update(call: Call) -> web.StreamResponse:
         given = await call.body()
         request.spec.CopyFrom(requests.service_spec(given))
         warnings += clean_service(request.spec)
-        stored = await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))
-        keep_ours(given, request.spec, stored.service.spec)
-        keep_allow_lists(request.spec.endpoint.ports, stored.service.spec.endpoint.ports)
+        stored = await deploy_progress.service_to_update(call)
+        keep_ours(given, request.spec, stored.spec)
+        keep_allow_lists(request.spec.endpoint.ports, stored.spec.endpoint.ports)
         container = given.part("TaskTemplate").part("ContainerSpec")
         requests.set_apparmor(container, request.spec.task.container)
         requests.replace_network_check(container, request.spec.task.container)
         if call.version < (1, 44) and not container.part("Privileges").has("NoNewPrivileges"):
             # Clients older than API 1.44 do not know NoNewPrivileges, and would otherwise clear it.
-            request.spec.task.container.no_new_privileges = stored.service.spec.task.container.no_new_privileges
-        last_deploy = stack_deploys.last_deploy(call, given, request.spec, stored.service)
+            request.spec.task.container.no_new_privileges = stored.spec.task.container.no_new_privileges
+        last_deploy = stack_deploys.last_deploy(call, given, request.spec, stored)
         request.as_given = original_spec.remember(given, last_deploy)
-        warnings += await stack_deploys.keep_unnamed(call, given, request.spec, stored.service)
+        warnings += await stack_deploys.keep_unnamed(call, given, request.spec, stored)
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
-            warnings += await _follow_labels(call, request.spec, stored.service.spec)
-        warnings += await _stay_on_default_network(call, request.spec, stored.service)
-        warnings += await rotations.resolve_external(call, request.spec, stored.service.spec)
+            warnings += await _follow_labels(call, request.spec, stored.spec)
+        warnings += await _stay_on_default_network(call, request.spec, stored)
+        warnings += await rotations.resolve_external(call, request.spec, stored.spec)
         warnings += _take_login(call, request.spec)
         request.deployed_services[:] = stack_deploys.note_deployed(call, request.spec)
     with deploy_progress.writing(call, request.spec.annotations.name):
         if not request.rollback:
-            await stack_deploys.check_external_volumes(call, given, request, stored.service.spec)
+            await stack_deploys.check_external_volumes(call, given, request, stored.spec)
         done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)
     return answer({"Warnings": [*warnings, *done.warnings] or None})
