@@ -27,7 +27,7 @@ HEADERS = {
 }
 BACKEND = web.AppKey("backend", Backend)
 _FORM = "application/x-www-form-urlencoded"
-_CHUNK = 256 << 10
+_CHUNK = 1 << 20
 # The request key that holds the authenticated user, if there is one.
 PERSON = "person"
 

@@ -42,7 +42,7 @@ _FORWARDED_KEYS = (REQUEST_ID_KEY, CONSISTENCY_KEY, IDEMPOTENCY_KEY, WORKLOAD_KE
 DROPPED = "the called manager is no longer the leader: try again"
 
 # The calls whose streams carry gigabytes in large messages.
-_ARCHIVE_CALLS = ("/ImportVolume", "/ExportVolume")
+_ARCHIVE_CALLS = ("/ImportVolume", "/ExportVolume", "/Copy", "/ReadArchive", "/WriteArchive")
 
 RENEWED = "this manager's certificate was replaced while it asked the leader: try again"
 
@@ -178,13 +178,19 @@ def forwarding_handler(
             if call is not None:
                 call.cancel()
 
+    async def one_large(request: Any, context: Any) -> Any:
+        with reusing_large_blocks():
+            return await one(request, context)
+
     async def many_large(request: Any, context: Any) -> AsyncIterator[Any]:
         with reusing_large_blocks():
             async with aclosing(many(request, context)) as messages:
                 async for message in messages:
                     yield message
 
-    return rpc_handler(method, one, many_large if method.path.endswith(_ARCHIVE_CALLS) else many, None, None)
+    if method.path.endswith(_ARCHIVE_CALLS):
+        return rpc_handler(method, one_large, many_large, None, None)
+    return rpc_handler(method, one, many, None, None)
 
 
 async def forward_staleness(call: Any, context: Any) -> None:

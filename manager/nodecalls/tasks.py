@@ -6,6 +6,7 @@ from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.manager.access.permissions import is_admin, may_change, needs_role, stack_of
 from flota.manager.access.task_rights import check_entry, check_own_task
 from flota.manager.nodecalls.calls import NodeCalls
@@ -89,9 +90,10 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
         first = await _first("a copy", requests)
         task = await self._named(first.start)
         check_entry(self._store.trial(), current_caller(), task, "cp")
-        async with aclosing(self._stream_to_node(task, "Copy", first, requests)) as answers:
-            async for answer in answers:
-                yield CopyResponse.FromString(answer)
+        with reusing_large_blocks():
+            async with aclosing(self._stream_to_node(task, "Copy", first, requests)) as answers:
+                async for answer in answers:
+                    yield CopyResponse.FromString(answer)
 
     async def SignalTask(self, request: SignalTaskRequest, context: Any) -> SignalTaskResponse:
         """Raises the same errors as Exec."""

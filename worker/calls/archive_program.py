@@ -17,6 +17,7 @@ An error is one line on standard error. The exit status is 2 for a missing path,
 # Preload the modules that tarfile imports lazily, because nothing can be imported after the chroot.
 import bz2  # noqa: F401
 import errno
+import fcntl
 import gzip  # noqa: F401
 import json
 import lzma  # noqa: F401
@@ -38,6 +39,10 @@ from flota.worker.runtime.users import Account, UnknownAccount, resolve
 MISSING, UNFIT = 2, 3
 _OPAQUE, _REDIRECT, _CAPABILITY = "trusted.overlay.opaque", "trusted.overlay.redirect", "security.capability"
 _LARGEST_TEXT = 8 << 20
+# The bytes of an archive in one message, and in the pipes to this program.
+CHUNK = 1 << 20
+# The buffer of tarfile, which copies all of it for each header.
+_TAR_BUFFER = 64 << 10
 # The file type bits of Go's os.FileMode, which Docker clients expect.
 DIRECTORY = 1 << 31
 _KINDS = {
@@ -63,8 +68,13 @@ def _described(path: Path, name: str) -> dict[str, object]:
     }
 
 
+def _output(format: int) -> tarfile.TarFile:
+    sizes: dict[str, Any] = {"bufsize": _TAR_BUFFER, "copybufsize": _TAR_BUFFER}
+    return tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=format, **sizes)
+
+
 def _read(path: Path, name: str) -> None:
-    with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.GNU_FORMAT) as archive:
+    with _output(tarfile.GNU_FORMAT) as archive:
         _add(archive, path, name)
         if path.is_dir() and not path.is_symlink():
             for folder, directories, files in os.walk(path, onerror=raise_if_disk_error):
@@ -74,7 +84,7 @@ def _read(path: Path, name: str) -> None:
 
 
 def _write(directory: Path, *, keep_kinds: bool, owner: Account | None) -> None:
-    with _Received.open(fileobj=sys.stdin.buffer, mode="r|*", errorlevel=2) as archive:
+    with _Received.open(fileobj=sys.stdin.buffer, mode="r|*", bufsize=_TAR_BUFFER, errorlevel=2) as archive:
         for member in archive:
             if keep_kinds:
                 _check_kind(directory / member.name, member)
@@ -156,7 +166,7 @@ def _check_regular(descriptor: int, path: object) -> None:
 
 
 def _export() -> None:
-    with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
+    with _output(tarfile.PAX_FORMAT) as archive:
         for folder, directories, files in os.walk("/", onerror=raise_if_disk_error):
             for name in sorted([*directories, *files]):
                 path = Path(folder, name)
@@ -165,7 +175,7 @@ def _export() -> None:
 
 def _layer() -> None:
     """Write the root as a layer tar: whiteouts become .wh.NAME files, and opaque directories get .wh..wh..opq."""
-    with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
+    with _output(tarfile.PAX_FORMAT) as archive:
         for folder, directories, files in os.walk("/", onerror=raise_if_disk_error):
             if read_attribute(folder, _REDIRECT):
                 raise OSError(f"{folder} was renamed in a way that a layer cannot represent")
@@ -211,6 +221,9 @@ def _check_kind(destination: Path, member: tarfile.TarInfo) -> None:
 
 def main(root: str, work: str, name: str = "", *more: str) -> int:
     """Run the requested operation, and return the exit status."""
+    # A user's pipes have a limit, and a smaller pipe is only slower.
+    with suppress(OSError):
+        fcntl.fcntl(sys.stdin if work == "write" else sys.stdout, fcntl.F_SETPIPE_SZ, CHUNK)
     enter(root)
     if work in ("export", "layer"):
         (_export if work == "export" else _layer)()

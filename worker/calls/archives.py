@@ -3,13 +3,14 @@
 import asyncio
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.base.processes.programs import PIPE, Child, spawn
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.v1.containers_pb2 import ReadArchiveMessage
-from flota.worker.calls.archive_program import MISSING
+from flota.worker.calls.archive_program import CHUNK, MISSING
 
 _PROGRAM = "flota.worker.calls.archive_program"
 # Seconds for an interrupted copy to remove its partial file, before it is killed.
@@ -25,7 +26,7 @@ async def read(root: Path, path: str, *, only_stat: bool) -> AsyncGenerator[Read
             )
             stat.modified_at.seconds = metadata["seconds"]
             yield ReadArchiveMessage(stat=stat)
-        while data := await child.stdout.read():
+        while data := await child.stdout.read_full(CHUNK):
             yield ReadArchiveMessage(data=data)
         await _check(child)
 
@@ -33,7 +34,7 @@ async def read(root: Path, path: str, *, only_stat: bool) -> AsyncGenerator[Read
 async def whole(root: Path, *, as_layer: bool = False) -> AsyncIterator[bytes]:
     """Yield a tar of `root`, or with `as_layer` of a writable layer in image format. Raises InvalidArgument."""
     async with _run(root, "layer" if as_layer else "export", "") as child:
-        while data := await child.stdout.read():
+        while data := await child.stdout.read_full(CHUNK):
             yield data
         await _check(child)
 
@@ -54,9 +55,12 @@ async def write(root: Path, path: str, data: AsyncIterator[bytes], *, keep_kinds
         await _check(child)
 
 
-def _run(root: Path, work: str, path: str, *more: str) -> AbstractAsyncContextManager[Child]:
+@asynccontextmanager
+async def _run(root: Path, work: str, path: str, *more: str) -> AsyncIterator[Child]:
     command = (sys.executable, "-P", "-m", _PROGRAM, str(root), work, path, *more)
-    return spawn(command, timeout=None, stdin=PIPE, stderr=PIPE)
+    with reusing_large_blocks():
+        async with spawn(command, timeout=None, stdin=PIPE, stderr=PIPE) as child:
+            yield child
 
 
 async def _check(child: Child) -> None:

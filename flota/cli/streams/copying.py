@@ -140,12 +140,13 @@ async def _send(call: Any, chunks: AsyncIterator[bytes]) -> None:
 
 async def _joined(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
     """Join small pieces, because each message has a cost on every manager that relays it."""
-    chunk = b""
+    waiting, size = [], 0
     for piece in pieces:
-        if len(chunk := chunk + piece) >= local_archives.CHUNK:
-            yield chunk
-            chunk = b""
-    yield chunk
+        waiting.append(piece)
+        if (size := size + len(piece)) >= local_archives.CHUNK:
+            yield b"".join(waiting)
+            waiting, size = [], 0
+    yield b"".join(waiting)
 
 
 async def _print(call: Any) -> None:

@@ -18,7 +18,10 @@ from typing import IO
 from flota.base.files.tars import BoundedTar
 from flota.cli.failures import CommandFailed
 
-CHUNK = 64 << 10
+# The bytes of an archive in one message.
+CHUNK = 1 << 20
+# The buffer of tarfile, which copies all of it for each header.
+_TAR_BUFFER = 64 << 10
 
 
 def check_new_name(destination: str, *, exists: bool, is_directory: bool) -> None:
@@ -91,7 +94,7 @@ def extract(stream: IO[bytes], target: Path, *, keep_owners: bool) -> list[str]:
     """
     skipped, directories = [], []
     try:
-        with BoundedTar.open(fileobj=stream, mode="r|") as archive:
+        with BoundedTar.open(fileobj=stream, mode="r|", bufsize=_TAR_BUFFER) as archive:
             for member in archive:
                 path = _inside(target, member.name)
                 if member.isdev():

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 
 from aiohttp import web
 
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.docker_api import local_containers
 from flota.docker_api.http import Call, Route, nothing
 from flota.docker_api.streams import Streaming
@@ -56,13 +57,14 @@ async def read(call: Call) -> web.StreamResponse:
     reading = call.backend.containers.ReadArchive(ReadArchiveRequest(id=id, path=path))
     out: Streaming | None = None
     try:
-        async for message in reading:
-            if out is None:
-                out = Streaming(call, "application/x-tar")
-                out.response.headers[_STAT] = _header(message.stat)
-                await out.response.prepare(call.request)
-            else:
-                await out.write(message.data)
+        with reusing_large_blocks():
+            async for message in reading:
+                if out is None:
+                    out = Streaming(call, "application/x-tar")
+                    out.response.headers[_STAT] = _header(message.stat)
+                    await out.response.prepare(call.request)
+                else:
+                    await out.write(message.data)
     finally:
         reading.cancel()
     if out is None:
@@ -83,7 +85,8 @@ async def write(call: Call) -> web.StreamResponse:
         async for data in call.upload():
             yield WriteArchiveRequest(data=data)
 
-    await call.backend.containers.WriteArchive(parts())
+    with reusing_large_blocks():
+        await call.backend.containers.WriteArchive(parts())
     return nothing()
 
 
