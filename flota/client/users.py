@@ -19,6 +19,6 @@ async def of_resignation(session: Session, name: str) -> list[Finding]:
         return [Finding(text, remedy="another admin can")]
     return [
         Finding(
-            f"{text}; no other user is an admin, so only root on a manager can", remedy="invite another admin first"
+            f"{text}; no other user is an admin, so only root on a manager can",
         )
     ]

@@ -16,6 +16,7 @@ from flota.dashboard.headline import summarize
 from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, browser_session_of, segment, show
 from flota.dashboard.periods import period_of
 from flota.dashboard.problems import problem_list, visible_problems
+from flota.dashboard.stack_details import stacks_with_objects
 from flota.dashboard.usage_history import ALL
 from flota.dashboard.view_models import NodeView, ServiceView, urgent_first
 from flota.model.stack_records import is_record
@@ -195,7 +196,7 @@ async def search(request: web.Request) -> web.StreamResponse:
 
 def find(words: list[str], tables: Tables, services: list[ServiceView], nodes: list[NodeView]) -> list[Found]:
     """Return the objects that match all words. Names that begin with the first word are sorted first."""
-    stacks = sorted({service.stack for service in services if service.stack}, key=natural)
+    stacks = sorted({service.stack for service in services if service.stack} | stacks_with_objects(tables), key=natural)
     all_of_them = [
         *(Found("Service", each.name, each.words, f"/services/{each.name}") for each in services),
         *(Found("Logs", f"{each.name} logs", "", f"/services/{each.name}/logs") for each in services if words),

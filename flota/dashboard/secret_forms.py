@@ -12,7 +12,7 @@ from flota.client import lookup, services
 from flota.client.errors import ClientError
 from flota.client.retry import retry_on_conflict
 from flota.client.stacks.inventory import history
-from flota.dashboard.actions import done, field_of
+from flota.dashboard.actions import done, field_of, warner
 from flota.dashboard.pages import CLUSTER, session_of
 from flota.dashboard.resources import resource_rows
 from flota.dashboard.uses import Uses, UsesById
@@ -115,7 +115,7 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     new_id = await _create(request, spec)
     for service in users:
         try:
-            await services.change(session, service.id, partial(_replace, kind, former, name, new_id))
+            await services.change(session, service.id, partial(_replace, kind, former, name, new_id), warner(request))
         except ClientError as error:
             left = ", ".join(one.spec.annotations.name for one in users[users.index(service) :])
             raise ClientError(f"{name} is created, but {former} is still used by {left}: {error}") from None

@@ -159,13 +159,17 @@ async def promote(session: Session, nodes: tuple[str, ...]) -> None:
     def apply(spec: NodeSpec) -> None:
         spec.desired_role = NodeRole.NODE_ROLE_MANAGER
 
+    changed = []
+
     async def one(node: str) -> str:
         if await change(session, node, apply):
+            changed.append(node)
             return f"Node {node} promoted to a manager in the swarm."
         return f"Node {node} is already a manager."
 
     await for_each(session, nodes, one)
-    await _warn_of_manager_count(session)
+    if changed:
+        await _warn_of_manager_count(session)
 
 
 @click.command(cls=Command, examples=["flota node demote m2 m3"])
@@ -177,6 +181,7 @@ async def demote(session: Session, nodes: tuple[str, ...]) -> None:
     from flota.v1.types_pb2 import NodeRole
 
     may_have_left = False
+    changed = []
 
     def apply(spec: NodeSpec) -> None:
         spec.desired_role = NodeRole.NODE_ROLE_WORKER
@@ -188,10 +193,12 @@ async def demote(session: Session, nodes: tuple[str, ...]) -> None:
             return change(session, node, apply)
 
         if await (until_answered(session, ask) if may_have_left else ask()):
+            changed.append(node)
             # The demoted node may be the manager that this command is connected to.
             may_have_left = not session.one_node
             return f"Manager {node} demoted in the swarm."
         return f"Node {node} is already a worker."
 
     await for_each(session, nodes, one)
-    await _warn_of_manager_count(session)
+    if changed:
+        await _warn_of_manager_count(session)

@@ -16,7 +16,7 @@ from flota.manager.controllers.stacks.credentials import add_credentials, withou
 from flota.manager.controllers.stacks.data_guard import check_data_kept
 from flota.manager.controllers.stacks.first_host_access import with_untrusted_commands
 from flota.manager.controllers.stacks.history import revisions
-from flota.manager.controllers.stacks.rolled_back import images_taken_back
+from flota.manager.controllers.stacks.rolled_back import polled_images_taken_back
 from flota.manager.controllers.stacks.writes import write
 from flota.manager.findings.change import changes_in
 from flota.manager.homes.placement import shared_volumes
@@ -44,6 +44,7 @@ from flota.stacks.changes import WRITES, deploy_changes, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
+from flota.stacks.older_images import older_images
 from flota.stacks.one_shots import run_once
 from flota.stacks.plan import DeployPlan, plan
 from flota.stacks.records import CONVERGED, stack_of, unpack
@@ -189,7 +190,8 @@ class _Planner:
             if isinstance(step.spec, ServiceSpec):
                 check_images_exist(self.tx, self.op, step.spec)
         await self._check_data(made, is_rollback=True)
-        self.warnings += images_taken_back(made, self.state.services)
+        self.warnings += older_images(made, self.state.services)
+        self.warnings += polled_images_taken_back(made, self.state.services)
         return Planned(self.stack, self.state, made, self.warnings, has_run=self._was_completed(revision))
 
     async def roll_back_automatically(self, revision: int, kept: Collection[str]) -> Planned:

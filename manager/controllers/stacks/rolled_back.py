@@ -1,8 +1,8 @@
-"""Reads from a plan which images a rollback takes back, and which rollbacks a commit leaves in place. Pure."""
+"""Reads from a plan which polled images a rollback takes back, and which rollbacks a commit leaves in place. Pure."""
 
 from collections.abc import Iterator, Mapping
 
-from flota.specs.findings import IMAGE_GOES_BACK, POLLED_IMAGE_TAKEN_BACK, Finding, Severity
+from flota.specs.findings import POLLED_IMAGE_TAKEN_BACK, Finding, Severity
 from flota.specs.rollout.followed_images import command_to_deploy, digest_of, is_from_poll
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.difference import Fields, still_different
@@ -11,35 +11,22 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
 
-def images_taken_back(plan: DeployPlan, services: Mapping[str, Service]) -> Iterator[Finding]:
-    """Yield the findings for each image that the plan of a rollback replaces."""
+def polled_images_taken_back(plan: DeployPlan, services: Mapping[str, Service]) -> Iterator[Finding]:
+    """Yield a finding for each image that a poll has brought, and that the plan of a rollback replaces."""
     for step in plan.changes:
         if not isinstance(step.spec, ServiceSpec) or step.name not in services:
             continue
         service = services[step.name]
-        if step.spec.task.container.image != service.spec.task.container.image:
-            yield _of_older_image(service, step.spec.task.container.image)
-        if is_from_poll(service) and digest_of(step.spec) != digest_of(service.spec):
-            yield _of_polled_image(service)
-
-
-def _of_older_image(service: Service, image: str) -> Finding:
-    """Name the image of a revision. A webhook or an update may have brought a newer one, which no revision records."""
-    current, previous = (spec.task.container.image for spec in (service.spec, service.previous_spec))
-    text = f"the image goes back from {current} to {image}"
-    if previous not in (current, image) and previous.partition("@")[0] == image.partition("@")[0]:
-        text += f", not to {previous}, which ran before"
-    return Finding(text, Severity.NOTE, service=service.spec.annotations.name, code=IMAGE_GOES_BACK)
-
-
-def _of_polled_image(service: Service) -> Finding:
-    text = f"the rollback takes back {service.spec.task.container.image}, which came from following the tag"
-    severity = Severity.NOTE
-    if written := sorted(written_storage(service.spec)):
-        text += f"; the older image may not read what this one has written to {', '.join(written)}"
-        severity = Severity.WARNING
-    remedy = f"no poll deploys it again, but this does: {command_to_deploy(service, digest_of(service.spec))}"
-    return Finding(text, severity, remedy=remedy, service=service.spec.annotations.name, code=POLLED_IMAGE_TAKEN_BACK)
+        digest = digest_of(service.spec)
+        if not is_from_poll(service) or digest_of(step.spec) == digest:
+            continue
+        text = f"the rollback takes back {service.spec.task.container.image}, which came from following the tag"
+        severity = Severity.NOTE
+        if written := sorted(written_storage(service.spec)):
+            text += f"; the older image may not read what this one has written to {', '.join(written)}"
+            severity = Severity.WARNING
+        remedy = f"no poll deploys it again, but this does: {command_to_deploy(service, digest)}"
+        yield Finding(text, severity, remedy=remedy, service=step.name, code=POLLED_IMAGE_TAKEN_BACK)
 
 
 def left_by_commit(

@@ -272,6 +272,15 @@ def test_commands_for_machines_check_the_role_before_any_ssh(flota: Flota, port:
     assert "cannot run ssh" in flota("-c", "ann", "node", "add", "root@w1.invalid").err
 
 
+@pytest.mark.parametrize("command", ["update ann --role viewer", "rm ann"])
+def test_only_admins_who_give_up_their_own_role_are_warned(flota: Flota, port: Port, command: str) -> None:
+    joined(flota, port)
+    flota("user", "update", "ann", "--role", "admin")
+    flota("user", "invite", "ben", "--role", "admin")
+    assert not flota("-c", "ann", "user", "rm", "ben").err
+    assert "no other user is an admin" in flota("-c", "ann", "user", *command.split()).err
+
+
 def test_a_certificate_with_an_explicit_expiry_is_not_renewed(flota: Flota, port: Port, tmp_path: Path) -> None:
     flota("user", "create", "guest", str(tmp_path / "guest"), "--role", "viewer", "--expires", "3h")
     flota("context", "add", "guest", "--cert-path", str(tmp_path / "guest"), f"tcp://{port.address}")

@@ -65,7 +65,7 @@ def test_a_detached_revision_that_became_ready_counts(shop, working, flota, moni
     shop("web:2", "-d", monitor=monitor)
     until_ready(working)
     shop("web:3")
-    assert target(flota) == (2, "")
+    assert target(flota) == (2, "Note: service shop_web: the image goes back from web:3 to web:2\n")
 
 
 def test_a_detached_revision_that_its_service_has_rolled_back_is_skipped(shop, working, flota):

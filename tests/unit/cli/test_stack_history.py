@@ -142,7 +142,8 @@ def test_history_lists_revisions_and_rollback_restores_them(
 
     done = flota("stack", "rollback", "-q", "shop")
     warning = "Warning: secret shop_password goes back to an older value: version 1 replaces shop_password.2\n"
-    assert (done.status, done.err) == (0, warning)
+    note = "Note: service shop_web: the image goes back from web:2 to web:1\n"
+    assert (done.status, done.err) == (0, warning + note)
     assert working.cluster.service("shop_web").spec.task.container.image == "web:1"
     assert secret_of(working) == ("shop_password", b"geheim")
     assert names_of(working, "services") == {"shop_web", "shop_db"}

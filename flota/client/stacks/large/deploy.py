@@ -36,6 +36,7 @@ from flota.stacks import records, unapplied
 from flota.stacks.additions import apply_additions
 from flota.stacks.difference import by_names, is_any_different
 from flota.stacks.fingerprint import same_secret
+from flota.stacks.older_images import older_images
 from flota.stacks.plan import DeployPlan
 from flota.stacks.plan import plan as make_plan
 from flota.stacks.unnamed import has_commands
@@ -120,7 +121,8 @@ async def _plan(
         resolve_image=options.resolve_image,
         same_secret=same_secret,
     )
-    for warning in older_values(made, existing):
+    images = older_images(made, existing.services) if stack.restored is not None else ()
+    for warning in (*older_values(made, existing), *images):
         session.warn(warning)
     changes = planned.deploy_changes(made, stack, detach=options.detach, source=options.source, deployed_by=who())
     if verdict.refusal:
