@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import hashlib
 import secrets
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 import grpc
 from aiohttp import web
@@ -19,11 +19,13 @@ from flota.client.errors import ClientError
 from flota.client.findings import findings_of
 from flota.client.image_pins import pin
 from flota.client.retry import retry_on_conflict
+from flota.client.services import check_update
 from flota.client.session import Session
 from flota.dashboard import services
-from flota.dashboard.actions import done, show_once
+from flota.dashboard.actions import done, show_once, warner
 from flota.dashboard.authentication import PEOPLE
 from flota.dashboard.pages import CLUSTER, session_of
+from flota.dashboard.questions import confirm_warnings
 from flota.model.image_references import ImageReference
 from flota.model.stack_records import RECORD
 from flota.rpc.forward import WEBHOOK_KEY
@@ -38,8 +40,17 @@ routes = web.RouteTableDef()
 _HOOK_DIGEST = "flota.dashboard.digest"
 
 
-async def take_newest(session: Session, wanted: str, *, by_webhook: bool = False) -> tuple[bool, list[str]]:
-    """Update a service to the current image of its tag. Returns whether that changed it, and warnings."""
+async def take_newest(
+    session: Session,
+    wanted: str,
+    *,
+    by_webhook: bool = False,
+    review: Callable[[Service], Awaitable[None]] | None = None,
+) -> tuple[bool, list[str]]:
+    """Update a service to the current image of its tag. Returns whether that changed it, and warnings.
+
+    `review` first gets the service with its new image, and may raise to prevent the update.
+    """
     warnings: list[str] = []
 
     async def once() -> bool:
@@ -55,6 +66,8 @@ async def take_newest(session: Session, wanted: str, *, by_webhook: bool = False
         if (warnings and "@" not in after) or after == before:
             # Leave the service unchanged if the registry did not answer, or if the image is already the newest.
             return False
+        if review is not None:
+            await review(service)
         response = await session.control.UpdateService(
             UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec),
             metadata=((WEBHOOK_KEY, "true"),) if by_webhook else (),
@@ -69,11 +82,18 @@ async def take_newest(session: Session, wanted: str, *, by_webhook: bool = False
 async def newest(request: web.Request) -> web.StreamResponse:
     """Update the service to its newest image when the user clicks the button."""
     name = request.match_info["name"]
-    changed, warnings = await take_newest(session_of(request), name)
+
+    async def review(service: Service) -> None:
+        findings = await check_update(session_of(request), service, UpdateServiceRequest(spec=service.spec))
+        await confirm_warnings(request, f"Update {name} to the newest image?", "Update image", findings)
+
+    changed, warnings = await take_newest(session_of(request), name, review=review)
     if warnings and not changed:
         raise ClientError(warnings[0])
     message = f"{name} is updated to the newest image" if changed else f"{name} has the newest image"
-    return await done(request, "; ".join([message, *warnings]))
+    for warning in warnings:
+        warner(request)(warning)
+    return await done(request, message)
 
 
 async def _forget_hooks(request: web.Request, service: Service) -> None:

@@ -380,7 +380,8 @@ async def test_a_stack_rollback_and_its_plan_name_the_polled_image_that_it_takes
         await deploy_tag(world, file(web=make(2, flota=FOLLOWS)))
         await move_tag(world, "bad")
         with world.operations.begin(caller_of(Owner())) as op:
-            (planned,) = (await make_plan(world.store, op, "shop", DeployInput(revision=1))).warnings
+            named, planned = (await make_plan(world.store, op, "shop", DeployInput(revision=1))).warnings
+        assert f"to app:1@{digest('1')}" in named
         assert (planned.service, planned.severity) == ("shop_web", severity)
         assert f"takes back app:1@{digest('2')}" in planned
         for _ in range(2):
@@ -390,7 +391,7 @@ async def test_a_stack_rollback_and_its_plan_name_the_polled_image_that_it_takes
 
 
 @on_virtual_time
-async def test_a_stack_rollback_names_no_image_that_a_deploy_has_brought():
+async def test_a_stack_rollback_does_not_take_a_deployed_image_for_a_polled_one():
     async with shop() as world:
         await deploy_tag(world, file(web=db(1, flota=FOLLOWS)))
         world.servers.push_image("2")

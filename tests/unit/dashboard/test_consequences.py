@@ -159,6 +159,20 @@ async def test_scaling_asks_only_if_it_has_a_warning(site: Site) -> None:
     assert site.daemon.cluster.service("shop_web").spec.replicated.replicas == 2
 
 
+@pytest.mark.parametrize("button", ["Restart", "Update image"])
+async def test_an_update_that_stops_all_tasks_at_once_asks_first(site: Site, button: str) -> None:
+    site.daemon.agent.registry = {"web:1": digest(1)}
+    text = file("web:1", "      replicas: 2\n    ports: ['81:80']")
+    await site.deploy(text.replace("update_config: {", "update_config: {parallelism: 0, order: stop-first, "))
+    site.daemon.agent.registry = {"web:1": digest(2)}
+    before = site.daemon.cluster.service("shop_web").spec
+    question = await site.press("/services/shop_web", button)
+    assert "all 2 tasks stop before their replacements start" in question
+    assert site.daemon.cluster.service("shop_web").spec == before
+    await site.confirm(question)
+    assert site.daemon.cluster.service("shop_web").spec != before
+
+
 @pytest.mark.parametrize("is_shared", [True, False])
 async def test_the_removal_of_a_stack_fails_as_the_command_does(site: Site, flota, is_shared: bool) -> None:
     await site.deploy(file(more=SECRET))
