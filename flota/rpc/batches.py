@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 M = TypeVar("M", bound=Message)
 # Limits of one batch: the number of messages, and their size in bytes.
-BATCH = 500
+_BATCH = 500
 _BATCH_BYTES = 1 << 20
 
 
@@ -26,7 +26,7 @@ def as_sent(messages: Iterable[M], *, in_batches: bool) -> Iterator[M]:
             batch, size = type(message)(), 0
         size += message.ByteSize()
         batch.batch.append(message)
-        if size > _BATCH_BYTES or len(batch.batch) == BATCH:
+        if size > _BATCH_BYTES or len(batch.batch) == _BATCH:
             yield batch
             batch = None
     if batch is not None:

@@ -193,7 +193,8 @@ class ContainerCalls(ContainersServicer):
         self, request: messages.WatchContainersRequest, context: Any
     ) -> AsyncIterator[messages.ContainerEvent]:
         """Stream container events until the caller cancels."""
-        async for event in self._history.events(request.since if request.HasField("since") else None):
+        since = request.since if request.HasField("since") else None
+        async for event in self._history.events(since, in_batches=request.in_batches):
             yield event
 
     # Calls for both standalone containers and tasks.

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Mapping
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.wall_time import wall_time_ns
+from flota.rpc.batches import as_sent
 from flota.v1.containers_pb2 import ContainerEvent, PlainContainer
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import TaskStatus
@@ -75,15 +76,16 @@ class History:
             self.record_task("destroy", task)
         self._seen.pop(task.id, None)
 
-    async def events(self, since: Timestamp | None) -> AsyncIterator[ContainerEvent]:
+    async def events(self, since: Timestamp | None, *, in_batches: bool = False) -> AsyncIterator[ContainerEvent]:
         """Yield the past events from `since` on, then an empty marker event, and then new events."""
         queue: asyncio.Queue[ContainerEvent] = asyncio.Queue()
         self._listeners.add(queue)
         try:
             if since is not None:
                 first = since.ToNanoseconds()
-                for data in [data for at, data in self._events if at >= first]:
-                    yield ContainerEvent.FromString(data)
+                past = [data for at, data in self._events if at >= first]
+                for message in as_sent(map(ContainerEvent.FromString, past), in_batches=in_batches):
+                    yield message
             yield ContainerEvent()
             while True:
                 yield await queue.get()

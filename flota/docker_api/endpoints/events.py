@@ -82,12 +82,12 @@ async def events(call: Call) -> web.StreamResponse:
 
 async def _opened_containers(call: Call, since: Timestamp | None) -> tuple[Any, list[tuple[int, Event]]]:
     """Open a watch on this machine's containers. Return the watch and the past events, with no gap between them."""
-    watch = call.backend.containers.WatchContainers(WatchContainersRequest(since=since))
+    watch = call.backend.containers.WatchContainers(WatchContainersRequest(since=since, in_batches=True))
     past: list[tuple[int, Event]] = []
     async for message in watch:
-        if not message.action:
+        if not message.action and not message.batch:
             break
-        past.append((message.at.ToNanoseconds(), await _shown(call, message)))
+        past += [(one.at.ToNanoseconds(), await _shown(call, one)) for one in unbatched(message)]
     return watch, past
 
 

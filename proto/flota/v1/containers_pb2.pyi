@@ -1197,6 +1197,9 @@ class WatchContainersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SINCE_FIELD_NUMBER: _builtins.int
+    IN_BATCHES_FIELD_NUMBER: _builtins.int
+    in_batches: _builtins.bool
+    """Send up to 500 past events per message."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """First replay the events since this time that the node still has."""
@@ -1205,10 +1208,11 @@ class WatchContainersRequest(_message.Message):
         self,
         *,
         since: _timestamp_pb2.Timestamp | None = ...,
+        in_batches: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_batches", b"in_batches", "since", b"since"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1272,6 +1276,7 @@ class ContainerEvent(_message.Message):
     NETWORK_FIELD_NUMBER: _builtins.int
     ATTRIBUTES_FIELD_NUMBER: _builtins.int
     THING_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
     action: _builtins.str
     """Empty in the marker event which confirms that the watch is registered."""
     @_builtins.property
@@ -1290,6 +1295,10 @@ class ContainerEvent(_message.Message):
 
     @_builtins.property
     def thing(self) -> Global___ContainerEvent.Thing: ...
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___ContainerEvent]:
+        """With in_batches: the events, oldest first. No other field is set."""
+
     def __init__(
         self,
         *,
@@ -1299,10 +1308,11 @@ class ContainerEvent(_message.Message):
         network: _objects_pb2.Network | None = ...,
         attributes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         thing: Global___ContainerEvent.Thing | None = ...,
+        batch: _abc.Iterable[Global___ContainerEvent] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "container", b"container", "network", b"network", "thing", b"thing"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "at", b"at", "attributes", b"attributes", "container", b"container", "network", b"network", "thing", b"thing"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "at", b"at", "attributes", b"attributes", "batch", b"batch", "container", b"container", "network", b"network", "thing", b"thing"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,6 +21,7 @@ from flota.manager.ca.certificates import Signer, create_root
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.key_requests import create_request
+from flota.rpc.batches import unbatched
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import NotFound
 from flota.rpc.servers import local_server, node_server
@@ -57,7 +58,8 @@ class Containers(containers_pb2_grpc.ContainersServicer):
         return StartContainerResponse()
 
     async def WatchContainers(self, request: Any, context: Any) -> AsyncIterator[ContainerEvent]:
-        yield ContainerEvent(container={"task": TASK})
+        event = ContainerEvent(container={"task": TASK})
+        yield ContainerEvent(batch=[event]) if request.in_batches else event
         await asyncio.Event().wait()
 
     async def ExecIn(self, requests: Any, context: Any) -> AsyncIterator[ExecResponse]:
@@ -150,10 +152,11 @@ async def test_only_an_admin_reads_a_volumes_password(machine: Machine, endpoint
 async def test_a_containers_variables_and_log_stay_with_its_stack(machine: Machine, user, value, refusal) -> None:
     backend = machine.backend(user)
     (listed,) = (await backend.containers.ListContainers(ListContainersRequest())).containers
-    watch = backend.containers.WatchContainers(WatchContainersRequest())
-    event = await watch.read()
-    watch.cancel()
-    assert listed.task.spec.container.env == event.container.task.spec.container.env == [f"MODE={value}"]
+    for in_batches in (False, True):
+        watch = backend.containers.WatchContainers(WatchContainersRequest(in_batches=in_batches))
+        (event,) = unbatched(await watch.read())
+        watch.cancel()
+        assert listed.task.spec.container.env == event.container.task.spec.container.env == [f"MODE={value}"]
     with denied(refusal):
         await backend.check_logs(listed.task)
 

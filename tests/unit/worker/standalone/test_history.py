@@ -46,6 +46,7 @@ async def test_past_events_are_followed_by_live_events() -> None:
     past = [await anext(events) for _ in range(3)]
     assert [event.action for event in past] == ["create", "start", ""]
     assert past[0].at.ToNanoseconds() <= past[1].at.ToNanoseconds()
+    assert await anext(history.events(Timestamp(), in_batches=True)) == ContainerEvent(batch=past[:2])
     history.forgotten(task)
     assert (await anext(events)).action == "destroy"
 
