@@ -24,6 +24,8 @@ from flota.specs.findings import Finding, Severity
 from flota.specs.wording import brief
 
 routes = web.RouteTableDef()
+# The findings that the user has read before the request's action. They are not shown again.
+CONFIRMED = web.RequestKey("confirmed", frozenset[str])
 
 # The refusal of a job arrives within this many seconds.
 _REFUSAL_SECONDS = 1.0
@@ -99,6 +101,8 @@ def warner(request: web.Request) -> Callable[[str], None]:
     """Return a function that shows a finding on the next page. A warning stays there until it is closed."""
 
     def warn(text: str) -> None:
+        if text in request.get(CONFIRMED, ()):
+            return
         browser_session_of(request).tell(text, "bad" if Finding.of(text).severity >= Severity.WARNING else "good")
 
     return warn

@@ -19,7 +19,6 @@ from flota.client.errors import ClientError
 from flota.client.findings import findings_of
 from flota.client.image_pins import pin
 from flota.client.retry import retry_on_conflict
-from flota.client.services import check_update
 from flota.client.session import Session
 from flota.dashboard import services
 from flota.dashboard.actions import done, show_once, warner
@@ -84,7 +83,7 @@ async def newest(request: web.Request) -> web.StreamResponse:
     name = request.match_info["name"]
 
     async def review(service: Service) -> None:
-        findings = await check_update(session_of(request), service, UpdateServiceRequest(spec=service.spec))
+        findings = await services.update_findings(request, service, UpdateServiceRequest(spec=service.spec))
         await confirm_warnings(request, f"Update {name} to the newest image?", "Update image", findings)
 
     changed, warnings = await take_newest(session_of(request), name, review=review)

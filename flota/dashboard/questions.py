@@ -13,7 +13,7 @@ from typing import Any
 
 from aiohttp import web
 
-from flota.dashboard.actions import field_of, own_path
+from flota.dashboard.actions import CONFIRMED, field_of, own_path
 from flota.dashboard.pages import show
 from flota.specs.findings import Severity, at_least, by_severity
 from flota.stacks.plan import Step
@@ -31,6 +31,7 @@ async def confirm(
     findings = by_severity(warnings)
     digest, answer = _digest(findings, steps), await field_of(request, _ANSWER)
     if answer == digest:
+        request[CONFIRMED] = frozenset(findings)
         return
     form = await request.post()
     shown = {

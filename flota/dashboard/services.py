@@ -37,6 +37,7 @@ from flota.dashboard.usage_history import Used
 from flota.dashboard.view_models import Cell, ServiceView, task_renamer, urgent_first
 from flota.model.stack_records import RECORD
 from flota.model.task_states import is_terminal, short_name
+from flota.specs.findings import Finding
 from flota.specs.ownership import HOOK, HOOK_SERVICE, STACK
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.specs.sort_keys import creation_order
@@ -380,6 +381,15 @@ async def revisions(request: web.Request) -> web.StreamResponse:
 # --- actions ----------------------------------------------------------------------------------------------------------
 
 
+def _may_change(request: web.Request, service: Service) -> bool:
+    return browser_session_of(request).rights.change(service.spec.annotations.labels.get(STACK, ""))
+
+
+async def update_findings(request: web.Request, service: Service, update: UpdateServiceRequest) -> list[Finding]:
+    """Return the findings of a dry run. Without the rights there is none, so the audit log names the real refusal."""
+    return await check_update(session_of(request), service, update) if _may_change(request, service) else []
+
+
 @routes.post("/services/{name}/scale")
 async def scale(request: web.Request) -> web.StreamResponse:
     """Change the number of replicas."""
@@ -389,7 +399,7 @@ async def scale(request: web.Request) -> web.StreamResponse:
     service = await lookup.service(session_of(request), name)
     warnings: list[str] = []
     spec = scaled(service, int(wanted), warnings.append)
-    warnings += await check_update(session_of(request), service, UpdateServiceRequest(spec=spec))
+    warnings += await update_findings(request, service, UpdateServiceRequest(spec=spec))
     await confirm_warnings(request, f"Scale {name} to {wanted}?", "Scale", warnings)
     await set_spec(session_of(request), service, spec, warner(request))
     return await done(request, f"{name} is scaled to {wanted}")
@@ -400,14 +410,14 @@ async def run(request: web.Request) -> web.StreamResponse:
     """Restart, stop or start the service's tasks."""
     name = request.match_info["name"]
     verbs = {
-        "restart": (restart_tasks, f"The tasks of {name} are replaced one after the other"),
+        "restart": (restart_tasks, f"The tasks of {name} are replaced"),
         "stop": (stop_tasks, f"{name} is stopped"),
         "start": (start_tasks, f"{name} is started"),
     }
     verb, service = request.match_info["verb"], await lookup.service(session_of(request), name)
     (apply, text), spec = verbs[verb], copy.deepcopy(service.spec)
     if apply(spec):
-        findings = await check_update(session_of(request), service, UpdateServiceRequest(spec=spec))
+        findings = await update_findings(request, service, UpdateServiceRequest(spec=spec))
         await confirm_warnings(request, f"{verb.capitalize()} {name}?", verb.capitalize(), findings)
     await change(session_of(request), name, apply, warner(request))
     return await done(request, text)
@@ -427,7 +437,7 @@ async def end_canary(request: web.Request) -> web.StreamResponse:
         return await done(request, f"The update of {name} begins")
     update = UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS)
     await confirm_warnings(
-        request, f"Remove the canary of {name}?", "Abort", await check_update(session, service, update)
+        request, f"Remove the canary of {name}?", "Abort", await update_findings(request, service, update)
     )
     await send_update(session, service, update, warner(request))
     return await done(request, f"{name} keeps its old version")
@@ -444,7 +454,7 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     back = UpdateServiceRequest.ROLLBACK_PREVIOUS
     update = UpdateServiceRequest(spec=service.spec, rollback=back, rollback_to=int(number))
     target = f"revision {number}" if int(number) else "its previous version"
-    question, findings = f"Roll {name} back to {target}?", await check_update(session, service, update)
+    question, findings = f"Roll {name} back to {target}?", await update_findings(request, service, update)
     if int(number):
         # The page of revisions has shown the differences.
         await confirm_warnings(request, question, "Roll back", findings)
@@ -472,7 +482,10 @@ async def remove(request: web.Request) -> web.StreamResponse:
     if await field_of(request, "name") != name:
         raise ClientError(f"nothing was removed: type {name} to remove it")
     control, service = session_of(request).control, await lookup.service(session_of(request), name)
-    await confirm_warnings(request, f"Remove {name}?", "Remove", await check_removal(session_of(request), [service]))
+    if _may_change(request, service):
+        await confirm_warnings(
+            request, f"Remove {name}?", "Remove", await check_removal(session_of(request), [service])
+        )
     report(await control.RemoveService(RemoveServiceRequest(service_id=service.id)), warner(request))
     stack = service.spec.annotations.labels.get(STACK)
     return await done(request, f"{name} is removed", f"/stacks/{segment(stack)}" if stack else "/services")

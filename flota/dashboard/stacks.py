@@ -180,6 +180,7 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     if not number.isascii() or not number.isdigit():
         raise ClientError(f"invalid revision {number!r}: a number is needed")
     session = session_of(request)
+    require_stack(request, name)
     chosen = find_revision(await history(session, name), name, int(number))
     plan, warnings = await actions.plan_rollback(session, name, chosen)
     await confirm(request, f"Bring the stack {name} back to revision {number}?", "Roll back", warnings, plan.steps)

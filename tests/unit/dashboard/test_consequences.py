@@ -66,7 +66,8 @@ async def test_a_drain_warns_and_then_asks(site: Site) -> None:
     question = await site.press("/nodes/w1", "Drain")
     assert re.search(r"(?s)keep w1 active until one can.*Move all tasks away from w1\?", question)
     assert site.daemon.cluster.node("w1").spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-    assert "w1 is drained" in await site.confirm(question)
+    page = await site.confirm(question)
+    assert ("w1 is drained" in page, "keep w1 active" in page) == (True, False)
     assert 'class="warning"' not in await site.press("/nodes/w2", "Drain")
 
 
