@@ -14,9 +14,10 @@ import structlog
 from flota.base import conditions
 from flota.base.background import TaskGroup
 from flota.base.conditions import RETRY_TTL, Code
+from flota.base.timer_alignment import aligned
 from flota.manager.raft.node import RaftNode
 from flota.manager.store import Store, WatchClosed
-from flota.v1.local_pb2 import ListConditionsRequest, ListConditionsResponse, ManagerReport, WatchManagerRequest
+from flota.v1.local_pb2 import ManagerReport, WatchConditionsRequest, WatchConditionsResponse, WatchManagerRequest
 from flota.v1.local_pb2_grpc import ManagerHereServicer
 
 _log = structlog.get_logger("autolock")
@@ -48,9 +49,16 @@ class ManagerHere(ManagerHereServicer):
                 continue
             await changed.wait()
 
-    async def ListConditions(self, request: ListConditionsRequest, context: Any) -> ListConditionsResponse:
-        """Return this process's conditions. Never fails."""
-        return ListConditionsResponse(conditions=conditions.listed())
+    async def WatchConditions(
+        self, request: WatchConditionsRequest, context: Any
+    ) -> AsyncIterator[WatchConditionsResponse]:
+        """Stream this process's conditions, and every later change."""
+        sent: WatchConditionsResponse | None = None
+        while True:
+            if (current := WatchConditionsResponse(conditions=conditions.listed())) != sent:
+                sent = current
+                yield sent
+            await asyncio.sleep(aligned(conditions.POLL_INTERVAL))
 
 
 class Autolock:

@@ -54,12 +54,17 @@ class SteadyClock:
 
     def __init__(self, wall: WallClock | None = None, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._wall, self._monotonic = wall or SystemClock(), monotonic
+        # Called by each reading that shows a step, on the reader's thread.
+        self.on_step: Callable[[], object] = lambda: None
         self.follow()
 
     def now(self) -> SteadyTime:
         """Seconds since the Unix epoch."""
         wall, steady = float(self._wall.now()), self._monotonic() + self._offset
-        return SteadyTime(wall if abs(wall - steady) <= MAX_SKEW else steady)
+        if abs(wall - steady) <= MAX_SKEW:
+            return SteadyTime(wall)
+        self.on_step()
+        return SteadyTime(steady)
 
     def step(self) -> float:
         """Seconds by which the wall clock has stepped since `follow`; 0 if it has not."""

@@ -10,22 +10,24 @@ Stored timestamps may then come from a clock that differed from this one. Future
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import structlog
 
 from flota.base.background import TaskGroup
-from flota.base.timer_alignment import aligned
 from flota.manager import stored_times
 from flota.manager.clock import SteadyClock
 from flota.manager.raft.interface import RaftError
-from flota.manager.store import Store, StoreError
+from flota.manager.store import Store, StoreError, WatchClosed
 from flota.rpc.errors import FlotaError
 
 _log = structlog.get_logger("clock")
-_POLL_INTERVAL = 1.0
+# The least seconds between two checks, and between two attempts to clamp the stored times.
+_INTERVAL = 1.0
 # A new transaction whose timestamp is more than this many seconds from local time indicates that the clocks differ. The
-# value allows for normal clock skew, commit latency and one poll interval.
+# value allows for normal clock skew, commit latency and one interval.
 _MAX_LAG = 5.0
 
 
@@ -37,15 +39,37 @@ class ClockSteps:
         self._checked_index = 0
         # Set to stop the leader's loops; None while this manager does not lead.
         self._stepped: asyncio.Event | None = None
+        self._is_due = asyncio.Event()
+
+    def check_soon(self) -> None:
+        """Call this when the machine's clock was set."""
+        self._is_due.set()
 
     async def run(self) -> None:
         """Runs until cancelled."""
+        self._clock.on_step = partial(asyncio.get_running_loop().call_soon_threadsafe, self.check_soon)
+        try:
+            async with TaskGroup() as group:
+                group.create_task(self._watch_store())
+                while True:
+                    self._is_due.clear()
+                    if self._stepped is None:
+                        self._follow()
+                    elif self._clock.step():
+                        self._stepped.set()
+                    await asyncio.sleep(_INTERVAL)
+                    await self._is_due.wait()
+        finally:
+            self._clock.on_step = lambda: None
+
+    async def _watch_store(self) -> None:
+        """Check after each transaction, whose timestamp shows the leader's clock."""
         while True:
-            if self._stepped is None:
-                self._follow()
-            elif self._clock.step():
-                self._stepped.set()
-            await asyncio.sleep(aligned(_POLL_INTERVAL))
+            with suppress(WatchClosed), self._store.watch() as changes:
+                while True:
+                    changes.take()
+                    self.check_soon()
+                    await changes.next()
 
     async def lead(self, loops: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run `loops` until cancelled, and restart it after each clock step."""
@@ -82,4 +106,4 @@ class ClockSteps:
                 return
             except (StoreError, RaftError, FlotaError) as error:
                 _log.warning("cannot clamp stored times, retrying", reason=str(error))
-            await asyncio.sleep(_POLL_INTERVAL)
+            await asyncio.sleep(_INTERVAL)

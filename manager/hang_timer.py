@@ -10,6 +10,7 @@ import signal
 import sys
 
 from flota.base.deadlines import HANG_SECONDS
+from flota.base.timer_alignment import aligned
 
 _RESET_INTERVAL = 2.0
 
@@ -21,6 +22,6 @@ async def end_process_on_hang() -> None:
     try:
         while True:
             signal.setitimer(signal.ITIMER_PROF, HANG_SECONDS + _RESET_INTERVAL)
-            await asyncio.sleep(_RESET_INTERVAL)
+            await asyncio.sleep(aligned(_RESET_INTERVAL))
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)

@@ -18,6 +18,7 @@ import structlog
 from prometheus_client import REGISTRY
 
 from flota.base.background import TaskGroup, cancel, essential
+from flota.base.clock_changes import on_clock_change
 from flota.manager.access.audit import Audit
 from flota.manager.access.redaction import shown_to_caller
 from flota.manager.access.sessions import Sessions
@@ -87,7 +88,7 @@ from flota.model.features import OLDEST_RELEASE
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.rpc.servers import local_server, node_server
+from flota.rpc.servers import local_server, node_server, session_server
 from flota.v1 import (
     audit_pb2_grpc,
     backups_pb2_grpc,
@@ -183,6 +184,7 @@ class Manager:
             clones=self._dispatcher.clones,
             open_calls=self._node_calls.open_calls,
         )
+        self._control.refresh_usage = self._dispatcher.refresh_usage
         facts = Facts(
             members=self._members,
             clones=self._dispatcher.clones,
@@ -239,6 +241,7 @@ class Manager:
             pieces = _pieces_of(Path(config.restore_file))
             await asyncio.to_thread(self.store.restore, pieces, config.restore_index)
         trust = ClusterTrust(self.store, self._identity.root_pem)
+        stack.push_async_callback(cancel, essential(trust.run(), "changes of permissions"))
         redact = partial(shown_to_caller, tables=self.store)
         local = local_server(Path(config.socket), self._router, self._audit.note, redact)
         local_pb2_grpc.add_ManagerHereServicer_to_server(self._here, local)
@@ -251,12 +254,28 @@ class Manager:
             self._audit.note,
             config.resolved_advertise_address,
             redact,
+            trust.subscribe,
         )
+        servers = [local, for_nodes]
+        if config.session_socket:
+            for_worker = session_server(
+                self._server_identity,
+                trust,
+                Path(config.session_socket),
+                self._router,
+                self._audit.note,
+                config.resolved_advertise_address,
+                redact,
+                trust.subscribe,
+            )
+            servers.append(for_worker)
         served = asyncio.get_running_loop().create_future()
         opening = asyncio.create_task(self._open_raft(served))
         try:
             for server in (local, for_nodes):
                 self._add_services(server)
+            for server in servers:
+                self._add_session_services(server)
                 await server.start()
                 stack.push_async_callback(server.stop, _GRACE)
             served.set_result(None)
@@ -289,6 +308,7 @@ class Manager:
         async with TaskGroup() as group:
             tasks = [
                 group.create_task(clock_steps.run()),
+                group.create_task(on_clock_change(clock_steps.check_soon)),
                 group.create_task(self._router.run()),
                 group.create_task(self._unreachable_nodes.run()),
                 group.create_task(self._store_metrics.run()),
@@ -317,23 +337,28 @@ class Manager:
     def _keeps_tree(self, stack_id: str) -> bool:
         return self.raft is not None and self.raft.is_leader and may_keep_tree(self.store, stack_id)
 
+    def _add_session_services(self, server: grpc.aio.Server) -> None:
+        """Add the services that a worker calls on its session's connection."""
+        dispatcher_pb2_grpc.add_DispatcherServicer_to_server(self._dispatcher, server)
+        dispatcher_pb2_grpc.add_SleepingServicesServicer_to_server(self._sleeping_services, server)
+        load_pb2_grpc.add_LoadServicer_to_server(self._load_controller, server)
+        logs_pb2_grpc.add_LogBrokerServicer_to_server(self._log_broker, server)
+        tasks_pb2_grpc.add_NodeCallsServicer_to_server(self._node_calls, server)
+        checks = NetworkCheckCalls(self.store, self._node_calls, port_problems_of)
+        checks_pb2_grpc.add_NetworkChecksServicer_to_server(checks, server)
+
     def _add_services(self, server: grpc.aio.Server) -> None:
         raft_pb2_grpc.add_RaftTransportServicer_to_server(self._transport.servicer, server)
         raft_pb2_grpc.add_RaftMembershipServicer_to_server(self._membership, server)
         ca_pb2_grpc.add_NodeCaServicer_to_server(NodeCa(self.store, removed_members=self._removed_members), server)
         control_pb2_grpc.add_ControlServicer_to_server(self._control, server)
-        dispatcher_pb2_grpc.add_DispatcherServicer_to_server(self._dispatcher, server)
         dispatcher_pb2_grpc.add_FloatingAddressesServicer_to_server(self._floating_addresses, server)
-        dispatcher_pb2_grpc.add_SleepingServicesServicer_to_server(self._sleeping_services, server)
         volume_copies_pb2_grpc.add_WriterLeasesServicer_to_server(self._leases, server)
         volume_copies_pb2_grpc.add_LeaseExtensionsServicer_to_server(self._lease_extensions, server)
         volume_copies_pb2_grpc.add_VolumeCopiesServicer_to_server(
             VolumeCopies(self.store, self._clock, self._copies, self._moves.transfers), server
         )
-        load_pb2_grpc.add_LoadServicer_to_server(self._load_controller, server)
         logs_pb2_grpc.add_LogsServicer_to_server(self._log_broker, server)
-        logs_pb2_grpc.add_LogBrokerServicer_to_server(self._log_broker, server)
-        tasks_pb2_grpc.add_NodeCallsServicer_to_server(self._node_calls, server)
         tasks_pb2_grpc.add_TasksServicer_to_server(TaskCalls(self.store, self._node_calls), server)
         audit_pb2_grpc.add_AuditServicer_to_server(self._audit, server)
         backups = BackupCalls(self._backups, self._operations, self._restore_tests)
@@ -355,8 +380,6 @@ class Manager:
             VolumeCalls(self.store, self._node_calls, self._clock), server
         )
         add_VolumeMovesServicer_to_server(VolumeMoves(self._operations, self._moves), server)
-        checks = NetworkCheckCalls(self.store, self._node_calls, port_problems_of)
-        checks_pb2_grpc.add_NetworkChecksServicer_to_server(checks, server)
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(UpgradeCalls(self.store, self._node_calls), server)
 
     async def _open_raft(self, served: Awaitable[None]) -> RaftNode:

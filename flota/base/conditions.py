@@ -24,6 +24,8 @@ PERSISTENCE = 15.0
 CAUSE_INTERVAL = 300.0
 # A `ttl` for failures that are retried every few seconds.
 RETRY_TTL = 30.0
+# Seconds between two readings of `listed` in the daemon and the manager. Conditions appear and expire with time.
+POLL_INTERVAL = 5.0
 # After a worker restart, the previous worker's conditions stay listed for this many seconds, unless they are cleared or
 # detected again.
 CARRY_OVER = 60.0

@@ -54,6 +54,7 @@ _UNANSWERED_PING = ("grpc.http2.ping_timeout_ms", 15_000)
 _SMALL_WINDOW = [("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 256 << 10)]
 # Pings stay on, because gRPC sets TCP_USER_TIMEOUT only with them.
 _RARE_PINGS = (PING_INTERVAL, 60_000)
+_NO_PINGS = (PING_INTERVAL, 2**31 - 1)
 
 
 def local_channel(
@@ -79,8 +80,12 @@ def own_manager_channel(identity: "Identity", address: str) -> grpc.aio.Channel:
 
 
 def session_channel(identity: "Identity", address: str, round_trip: float) -> grpc.aio.Channel:
-    """Return a `node_channel` for a worker's session. `round_trip` is the node's last measurement, in seconds."""
-    return _secure(address, _credentials(identity), more=[*_SMALL_WINDOW, _unacknowledged_limit(round_trip)])
+    """Return a `node_channel` for a worker's session. `round_trip` is the node's last measurement, in seconds.
+
+    `address` may be the unix:///path of a `session_server`.
+    """
+    liveness = _NO_PINGS if address.startswith("unix:") else _unacknowledged_limit(round_trip)
+    return _secure(address, _credentials(identity), more=[*_SMALL_WINDOW, liveness])
 
 
 def lease_channel(identity: "Identity", address: str, round_trip: float) -> grpc.aio.Channel:

@@ -34,7 +34,7 @@ from flota.rpc.forward import (
 )
 from flota.rpc.handler_runner import Audit, Check, Redact, encode, guarded
 from flota.rpc.idempotency import IDEMPOTENCY_KEY
-from flota.rpc.open_streams import Calling, OpenStreams
+from flota.rpc.open_streams import Calling, OpenStreams, Subscribe
 from flota.rpc.rate_limits import Rates
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, NEVER_STALE, STALE
 from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trailers, has_trailer, trailers_of
@@ -71,6 +71,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         audit: Audit | None = None,
         own_node: tuple[str, str] | None = None,
         redact: Redact | None = None,
+        subscribe: Subscribe | None = None,
     ) -> None:
         """`own_node` is this node's id and advertised IP address, which stands for loopback in the node's own calls."""
         self._own_node = own_node
@@ -78,7 +79,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         self._redact = redact
         self._authenticate = authenticate
         self._router = router
-        self._streams = OpenStreams(self._now, watch=watch)
+        self._streams = OpenStreams(self._now, watch=watch, subscribe=subscribe)
         self._rates = Rates()
 
     async def intercept_service(
@@ -251,7 +252,8 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
     def _address_of(self, caller: Caller, context: Any) -> str:
         """Return the caller's address. The leader recognizes machines by it, so loopback would tell it nothing."""
-        address = host_of_peer(context.peer())
+        # A unix socket counts as loopback.
+        address = host_of_peer(context.peer()) or "127.0.0.1"
         if self._own_node is None or not is_loopback(address):
             return address
         node_id, advertised = self._own_node

@@ -1,8 +1,8 @@
 """Ends open streams whose caller has lost its permission, because it was removed or demoted.
 
 A call is authorized when it begins (interceptor.py), but a stream may last for months. All open streams are therefore
-checked again a few times a second. The check runs once per caller, because thousands of workers have several streams
-each.
+checked again within half a second of a change of permissions. The check runs once per caller, because thousands of
+workers have several streams each.
 """
 
 from __future__ import annotations
@@ -35,6 +35,9 @@ _SLICE = 0.005
 _AT_ONCE = 32
 # The share of one CPU that checks may use. With thousands of callers, checks become less frequent.
 _SHARE = 0.1
+
+# Registers a function that is called whenever the identity of any caller may have changed.
+Subscribe = Callable[[Callable[[], None]], None]
 
 
 class Calling(NamedTuple):
@@ -83,8 +86,12 @@ class OpenStreams:
         identify: Callable[[Calling], Caller],
         interval: float = CHECK_INTERVAL,
         watch: Callable[[str, str], None] | None = None,
+        subscribe: Subscribe | None = None,
     ) -> None:
-        """At each check, `watch` gets the node id and gRPC peer of each worker session that is not forwarded."""
+        """At each check, `watch` gets the node id and gRPC peer of each worker session that is not forwarded.
+
+        Checks repeat while there is such a session. Without `subscribe`, they repeat while there is any stream.
+        """
         self._identify = identify
         self._watch = watch
         self._interval = interval
@@ -93,6 +100,10 @@ class OpenStreams:
         self._pending: list[tuple[Calling, _Calls]] = []
         self._used = 0.0
         self._timer: asyncio.TimerHandle | None = None
+        # Whether another check has to follow the current one.
+        self._is_due = self._polls = subscribe is None
+        if subscribe is not None:
+            subscribe(self._check_soon)
 
     def keep(self, method: Method, handler: Handler, authenticate: Callable[[Any], Calling]) -> Handler:
         """Wrap `handler` so that its calls end when their caller loses the permission.
@@ -142,14 +153,21 @@ class OpenStreams:
         calls = self._open.setdefault(calling, _Calls())
         calls.streams.add(stream)
         calls.known = None
-        if self._timer is None:
-            self._schedule(self._interval)
+        self._check_soon()
         try:
             yield stream
         finally:
             calls.streams.discard(stream)
             if not calls.streams:
                 del self._open[calling]
+
+    def _check_soon(self) -> None:
+        self._is_due = True
+        if self._timer is None and self._open:
+            self._schedule(self._pause())
+
+    def _pause(self) -> float:
+        return max(aligned(self._interval), self._used / _SHARE)
 
     def _schedule(self, seconds: float) -> None:
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check_next)
@@ -159,7 +177,7 @@ class OpenStreams:
         if not self._open:
             return
         if not self._pending:
-            self._pending, self._used = list(self._open.items()), 0.0
+            self._pending, self._used, self._is_due = list(self._open.items()), 0.0, self._polls
         began = time.thread_time()
         end = began + _SLICE
         try:
@@ -170,7 +188,8 @@ class OpenStreams:
                     self._check(*self._pending.pop())
         finally:
             self._used += time.thread_time() - began
-            self._schedule(0 if self._pending else max(aligned(self._interval), self._used / _SHARE))
+            if self._pending or self._is_due:
+                self._schedule(0 if self._pending else self._pause())
 
     def _check(self, calling: Calling, calls: _Calls) -> None:
         try:
@@ -191,6 +210,7 @@ class OpenStreams:
         if self._watch is not None and calling.named is None:
             for stream in calls.streams:
                 if stream.method.path == _SESSION and stream.refusal is None:
+                    self._is_due = True
                     self._watch(caller.node_id, stream.peer)
 
 

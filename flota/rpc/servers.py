@@ -1,6 +1,6 @@
-"""flota's gRPC servers: one on a unix socket for this machine, and one with mutual TLS for other nodes.
+"""flota's gRPC servers: one on a unix socket for this machine, and those with mutual TLS for nodes.
 
-Both run every call through the same interceptor (interceptor.py).
+All run every call through the same interceptor (interceptor.py).
 """
 
 from __future__ import annotations
@@ -24,16 +24,20 @@ from flota.rpc.grpc_workarounds.accepting import AcceptingServer
 from flota.rpc.grpc_workarounds.certificate_fetcher import CertificateFetcher, ServerKeys
 from flota.rpc.handler_runner import LARGEST_TAKEN, Audit, Redact
 from flota.rpc.interceptor import Interceptor, Router
+from flota.rpc.open_streams import Subscribe
 
 _OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.so_reuseport", 0),
 ]
-_NODE_OPTIONS: list[tuple[str, int]] = [
+_SESSION_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", LARGEST_TAKEN),
     ("grpc.so_reuseport", 0),
+]
+_NODE_OPTIONS: list[tuple[str, int]] = [
+    *_SESSION_OPTIONS,
     # The server pings only if a client's ping or a lease's renewal, which is due every 2 s, has not come.
     *(dict(KEEPALIVE) | {PING_INTERVAL: 2200}).items(),
     ("grpc.http2.min_ping_interval_without_data_ms", 500),
@@ -83,13 +87,59 @@ def node_server(
     audit: Audit | None = None,
     advertised: str = "",
     redact: Redact | None = None,
+    subscribe: Subscribe | None = None,
 ) -> grpc.aio.Server:
     """Create a mutual TLS server for other nodes on `listen` (host:port). The caller adds servicers and starts it.
 
     `trust` is evaluated at every handshake and every call, so that token rotations and node removals apply at once.
-    `audit` is called for mutating calls, and `redact` for each response. For `watch`, see OpenStreams. This node's own
-    calls over loopback count as coming from `advertised` (host:port). Raises OSError if the address cannot be bound.
+    `audit` is called for mutating calls, and `redact` for each response. For `watch` and `subscribe`, see OpenStreams.
+    This node's own calls over loopback count as coming from `advertised` (host:port). Raises OSError if the address
+    cannot be bound.
     """
+    own_node = _own_node(identity, advertised)
+    interceptor = Interceptor(_LateAuthenticator(trust), router, watch, audit, own_node, redact, subscribe)
+    # The type stubs describe gRPC's public Server class, not the private one that AcceptingServer extends.
+    server: grpc.aio.Server = AcceptingServer([interceptor], _NODE_OPTIONS)  # type: ignore[assignment]
+    try:
+        bound = server.add_secure_port(listen, _credentials(identity, trust))
+    except RuntimeError:
+        bound = 0
+    if bound == 0:
+        raise OSError(f"cannot listen on {listen}: {_why_not(listen)}")
+    return server
+
+
+def session_server(
+    identity: Identity,
+    trust: Callable[[], Trust],
+    path: Path,
+    router: Router | None = None,
+    audit: Audit | None = None,
+    advertised: str = "",
+    redact: Redact | None = None,
+    subscribe: Subscribe | None = None,
+) -> grpc.aio.Server:
+    """Like `node_server`, on a unix socket for this machine's worker. Replaces a stale socket.
+
+    It sends no pings, which gRPC can only set for a whole server. The kernel closes the connection of an ended process.
+    """
+    path.unlink(missing_ok=True)
+    own_node = _own_node(identity, advertised)
+    interceptor = Interceptor(_LateAuthenticator(trust), router, None, audit, own_node, redact, subscribe)
+    server = grpc.aio.server(interceptors=[interceptor], options=_SESSION_OPTIONS)
+    with root_only():
+        bound = server.add_secure_port(f"unix://{path}", _credentials(identity, trust))
+    if bound == 0:
+        raise OSError(f"cannot listen on {path}")
+    return server
+
+
+def _own_node(identity: Identity, advertised: str) -> tuple[str, str] | None:
+    address = node_address(advertised.rpartition(":")[0].strip("[]"))
+    return (identity.node_id, address) if address else None
+
+
+def _credentials(identity: Identity, trust: Callable[[], Trust]) -> grpc.ServerCredentials:
 
     def read_keys() -> ServerKeys:
         # Reload first: `trust` may read its root from the identity.
@@ -99,23 +149,11 @@ def node_server(
         return ServerKeys(identity.key_pem, identity.certificate_pem, roots)
 
     fetcher = CertificateFetcher(read_keys)
-    credentials = grpc.dynamic_ssl_server_credentials(
+    return grpc.dynamic_ssl_server_credentials(
         fetcher.current(),
         fetcher,  # type: ignore[arg-type]  # None = unchanged, which the stubs do not know
         require_client_authentication=True,
     )
-    own_address = node_address(advertised.rpartition(":")[0].strip("[]"))
-    own_node = (identity.node_id, own_address) if own_address else None
-    interceptor = Interceptor(_LateAuthenticator(trust), router, watch, audit, own_node, redact)
-    # The type stubs describe gRPC's public Server class, not the private one that AcceptingServer extends.
-    server: grpc.aio.Server = AcceptingServer([interceptor], _NODE_OPTIONS)  # type: ignore[assignment]
-    try:
-        bound = server.add_secure_port(listen, credentials)
-    except RuntimeError:
-        bound = 0
-    if bound == 0:
-        raise OSError(f"cannot listen on {listen}: {_why_not(listen)}")
-    return server
 
 
 def _why_not(listen: str) -> str:

@@ -27,7 +27,6 @@ from flota.specs.ownership import FINGERPRINT
 from flota.stacks.hidden_output import hide_output, quotes_output, stack_named_by
 from flota.stacks.hidden_values import HOLDERS, hide_values
 from flota.stacks.records import from_config, pack, unpack
-from flota.stacks.source import with_passwords_hidden
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service, Task, VolumeHome
@@ -168,6 +167,9 @@ def _redact_revision(caller: Caller, stored: StoredRevision) -> None:
         passwords.hide(found)
         stored.content = pack(revision)
     if stored.compose.text:
+        # The Compose reader takes 2 MiB, and most managers never need it.
+        from flota.stacks.source import with_passwords_hidden
+
         stored.compose.text = with_passwords_hidden(stored.compose.text, revision.services, confidential)
 
 

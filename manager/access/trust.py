@@ -1,8 +1,10 @@
 """The trust configuration of this manager's server, read from the store: root CA, join tokens and node roles."""
 
 import datetime
+from collections.abc import Callable
+from contextlib import suppress
 
-from flota.manager.store import Store
+from flota.manager.store import Store, WatchClosed
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.tokens import JoinToken, join_authority
 from flota.rpc.auth.x509_facts import validity
@@ -25,6 +27,21 @@ class ClusterTrust:
         self._trust = Trust(root_pem, role_now=self.role_now)
         # Deriving an authority from a token costs key arithmetic, and tokens change rarely.
         self._authorities: dict[str, bytes] = {}
+        self._subscribers: list[Callable[[], None]] = []
+
+    def subscribe(self, changed: Callable[[], None]) -> None:
+        """Have `run` call `changed` whenever the role of a node or a user may have changed."""
+        self._subscribers.append(changed)
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            with suppress(WatchClosed), self._store.watch("cluster", "node") as changes:
+                while True:
+                    changes.drain()
+                    for changed in self._subscribers:
+                        changed()
+                    await changes.next()
 
     def __call__(self) -> Trust:
         cluster = self._store.cluster

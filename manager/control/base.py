@@ -3,7 +3,8 @@
 Nothing in this module depends on a kind of object.
 """
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, Protocol, TypeVar
 
@@ -56,6 +57,8 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         self._members = members
         self._own_node_id = own_node_id
         self._usage = usage
+        # Brings the figures of `usage` up to date.
+        self.refresh_usage: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         self._clones = clones
         self._open_calls = open_calls
         self._streams: set[Stream] = set()

@@ -52,6 +52,7 @@ class Nodes(ControlBase):
 
     async def GetNode(self, request: GetNodeRequest, context: Any) -> GetNodeResponse:
         """One node by id or hostname."""
+        await self.refresh_usage()
         store = await self._fresh()
         return GetNodeResponse(node=self._with_usage(self._completed(find(store.nodes, "node", request.node_id))))
 
@@ -67,6 +68,8 @@ class Nodes(ControlBase):
 
     async def ListNodes(self, request: ListNodesRequest, context: Any) -> ListNodesResponse:
         """All nodes that fulfil the filters."""
+        if request.with_usage:
+            await self.refresh_usage()
         store = await self._fresh()
         nodes: Iterable[Node] = store.nodes
         if request.filters.roles:

@@ -49,7 +49,7 @@ class Features:
         """Runs until cancelled."""
         clock = asyncio.get_running_loop().time
         seen, since = 0, clock()
-        while True:
+        while self._store.cluster is None or self._store.cluster.feature_level < LEVEL:
             level = common_level(self._members(), self._level_of, self._own)
             if level != seen:
                 seen, since = level, clock()
@@ -61,6 +61,8 @@ class Features:
                 except FlotaError as error:
                     _log.info("the feature level cannot be raised yet", reason=str(error))
             await asyncio.sleep(aligned(_EVERY))
+        # This manager supports no higher level.
+        await asyncio.Event().wait()
 
 
 def raise_level(tx: Transaction, level: int) -> None:

@@ -122,6 +122,11 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         """Return the node's last reported resource usage, if any."""
         return self._term.usage.get(node_id) if self._term is not None else None
 
+    async def refresh_usage(self) -> None:
+        """Call this before `usage`, because a swarm's only node sends no regular heartbeats."""
+        if self._term is not None:
+            await self._term.refresh_usage()
+
     def clones(self, node_id: str) -> list[str]:
         """Addresses of machines that run a copy of the node's disk, as far as this leader knows."""
         return self._term.clones(node_id) if self._term is not None else []
@@ -200,18 +205,23 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         """Raises Unavailable, FailedPrecondition (the session is over)."""
         return self._heartbeat(current_caller().node_id, request)
 
-    def _heartbeat(self, node_id: str, request: HeartbeatRequest) -> HeartbeatResponse:
+    def _heartbeat(
+        self, node_id: str, request: HeartbeatRequest, ask: Callable[[], None] | None = None
+    ) -> HeartbeatResponse:
         description = request.description if request.HasField("description") else None
         usage = request.usage if request.HasField("usage") else None
         images = request.images if request.HasField("images") else None
-        period = self._now().heartbeat(node_id, request.session_id, description, usage, images)
-        return heartbeat_response(period, self._clock.now(), self._now().absent_nodes)
+        term = self._now()
+        period = term.heartbeat(node_id, request.session_id, description, usage, images, ask)
+        response = heartbeat_response(period, self._clock.now(), term.absent_nodes)
+        response.pause = term.is_paused
+        return response
 
     async def Reports(self, reports: AsyncIterator[WorkerReport], context: Any) -> AsyncIterator[ReportAnswer]:
         """Answer each report of a stream. An error becomes that report's answer."""
         node_id = current_caller().node_id
-        stream = ReportStream(
-            lambda request: self._heartbeat(node_id, request),
+        stream: ReportStream = ReportStream(
+            lambda request: self._heartbeat(node_id, request, stream.ask_for_heartbeat if request.may_pause else None),
             lambda request: self._now().confirm_assignments(
                 node_id, request.session_id, request.sequence, request.cached_task_ids
             ),

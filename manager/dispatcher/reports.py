@@ -91,6 +91,10 @@ class ReportStream:
             answer.code, answer.message = status_of(error)
         self._say(answer)
 
+    def ask_for_heartbeat(self) -> None:
+        """End a pause of the worker's heartbeats."""
+        self._say(ReportAnswer(wants_heartbeat=True))
+
     def _say(self, answer: ReportAnswer) -> None:
         self._answers.append(answer)
         self._changed.set()

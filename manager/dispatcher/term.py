@@ -18,7 +18,6 @@ import structlog
 
 from flota.base.background import TaskGroup
 from flota.base.deadlines import MAX_DELAY, RESTART_TIMEOUT, TOLERATED_PAUSE
-from flota.base.timer_alignment import aligned
 from flota.manager.availability import is_refused, is_restarting
 from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
@@ -26,6 +25,7 @@ from flota.manager.dispatcher.attachment_tasks import take_place
 from flota.manager.dispatcher.identity.clones import Clones, Machine
 from flota.manager.dispatcher.identity.duplicate_hostnames import Namesakes, is_new
 from flota.manager.dispatcher.images.access import ImageAccess
+from flota.manager.dispatcher.liveness.heartbeat_pause import HeartbeatPause
 from flota.manager.dispatcher.liveness.late_nodes import LateNodes, Probe
 from flota.manager.dispatcher.liveness.presence import TOLD_WITHIN, Presence
 from flota.manager.dispatcher.liveness.round_trips import MIN_STORED_MS, RoundTrips
@@ -58,10 +58,11 @@ from flota.v1.types_pb2 import EndpointSpec, NodeRole, NodeState, Peer
 _log = structlog.get_logger("dispatcher")
 # The heartbeat period in seconds, if the cluster's spec has none.
 DEFAULT_PERIOD = 1.0
-# The longest time in seconds between checks of the heartbeat deadlines. A deadline may become earlier during a sleep.
-_POLL_INTERVAL = 0.25
-# The same in a swarm of one node, while its heartbeats are on time.
-_CALM_POLL_INTERVAL = 1.0
+# The usual and the shortest time in seconds between checks of the heartbeat deadlines. A deadline may become earlier
+# during a sleep.
+_POLL_INTERVAL, _MIN_POLL_INTERVAL = 0.25, 0.2
+# A deadline that is this many checks away can still be met exactly with pauses between those two lengths.
+_POLLS_AHEAD = 5
 # The event loop iterations that gRPC needs to accept a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
 _ROUNDS = 5
 # A timer that is late by more than these seconds shows that the process was stalled, not merely busy.
@@ -100,6 +101,7 @@ class Term:
         self._own_node_id = own_node_id
         # When `_watch_presence` should run next.
         self._poll_at = math.inf
+        self._pause = HeartbeatPause()
         # As of the last poll; None before the first.
         self.absent_nodes: list[str] | None = None
         self._clones = Clones()
@@ -130,6 +132,7 @@ class Term:
         self._changes: Watcher = self._store.watch(*_WORDS)
         self._events: deque[Event] = deque()
         self._set_period()
+        self._resume_heartbeats()
         self._assignments = Assignments(self._store, self._touch)
         for node in self._store.nodes:
             self._late_nodes.note(node)
@@ -189,6 +192,7 @@ class Term:
         if node is None:
             raise NotFound(f"node {caller.node_id} is not part of this cluster (any longer)")
         self.check_managers()
+        self._resume_heartbeats()
         machine = Machine.of(request.description)
         address = _address_of(caller, node, request.description)
         self._check_claim(node, machine, address)
@@ -283,6 +287,7 @@ class Term:
     def close_session(self, session: Session) -> None:
         """Record that the session's stream was closed, by either side."""
         if self._error is None:
+            self._resume_heartbeats()
             self._presence.detach(session, self._time())
 
     def silent(self, node_id: str, seconds: float) -> None:
@@ -312,11 +317,20 @@ class Term:
         description: NodeDescription | None = None,
         usage: NodeUsage | None = None,
         images: HeldImages | None = None,
+        ask: Callable[[], None] | None = None,
     ) -> float:
-        """Record a heartbeat, and return the seconds until the next one is due. Raises FailedPrecondition."""
+        """Record a heartbeat, and return the seconds until the next one is due. Raises FailedPrecondition.
+
+        `ask` asks the worker for a heartbeat. With it, the heartbeats of a swarm's only node are paused.
+        """
         # A heartbeat that has waited for a stall to end is not late.
         self._discount_stall()
         period = self._presence.heartbeat(node_id, session_id, self._time())
+        if ask is not None and node_id == self._own_node_id and len(self._store.nodes) == 1:
+            self._presence.pause()
+            self._pause.begin(ask)
+        else:
+            self._resume_heartbeats()
         if usage is not None:
             bound(usage)
             self._record_task_memory(node_id, usage)
@@ -328,6 +342,23 @@ class Term:
         if description is not None:
             self._nodes.want(node_id, StatusChange(NodeState.NODE_STATE_READY, "", description))
         return period
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the swarm's only node need not send heartbeats."""
+        return self._pause.is_on
+
+    async def refresh_usage(self) -> None:
+        """Make `usage` as recent as it is with regular heartbeats."""
+        if self._pause.age > self._presence.period:
+            self._resume_heartbeats()
+        if len(self._store.nodes) == 1:
+            await self._pause.until_answered()
+
+    def _resume_heartbeats(self) -> None:
+        if self._pause.is_on:
+            self._presence.resume(self._time())
+            self._pause.end()
 
     def _record_round_trip(self, session: Session, milliseconds: int) -> None:
         self._round_trips.report(session.node_id, milliseconds)
@@ -480,6 +511,7 @@ class Term:
                 session.end(NotFound(f"node {node.id} was removed from this cluster"))
             return
         if event.kind == StoreAction.KIND_CREATE:
+            self._resume_heartbeats()
             self._expect(node.id)
         elif (session := self._presence.current(node.id)) is not None:
             session.notify()
@@ -488,6 +520,9 @@ class Term:
 
     async def _watch_presence(self, group: TaskGroup) -> None:
         while True:
+            if self._pause.is_on:
+                self._poll_at, self.absent_nodes = math.inf, []
+                await self._pause.until_ended()
             self._poll_at = self._next_poll()
             await asyncio.sleep(max(0.0, self._poll_at - self._time()))
             self._discount_stall()
@@ -500,10 +535,13 @@ class Term:
                 session.end(FailedPrecondition("the session expired: no heartbeats"))
 
     def _next_poll(self) -> float:
+        """Return the time of the next check. Checks are spaced so that one falls on the next deadline."""
         now, alarm = self._time(), self._presence.next_alarm()
-        regular = now + min(self._presence.period / 2, _POLL_INTERVAL)
-        calm = min(now + aligned(_CALM_POLL_INTERVAL), self._presence.calm_until())
-        return min(max(regular, calm), math.inf if alarm is None else alarm)
+        usual, shortest = (min(self._presence.period / 2, one) for one in (_POLL_INTERVAL, _MIN_POLL_INTERVAL))
+        left = math.inf if alarm is None else alarm - now
+        if left > _POLLS_AHEAD * usual:
+            return now + usual
+        return now + max(shortest, left / math.ceil(left / usual) if left > 0 else 0)
 
     def _discount_stall(self) -> None:
         """Postpone all deadlines by the time for which this process has just stood still, if it has."""

@@ -37,6 +37,11 @@ class Finder:
         self._announced: dict[int, str] = {}
         self._confirmed: dict[int, str] = {}
         self._changed = asyncio.Event()
+        self._regrouped = asyncio.Event()
+
+    def group_changed(self) -> None:
+        """Call this after each change of the configuration."""
+        self._regrouped.set()
 
     def introduced(self, member: Member) -> None:
         """Handle the address that a member announces when it connects to this one."""
@@ -75,6 +80,9 @@ class Finder:
         """Runs until cancelled."""
         pause = _FIRST_PAUSE
         while True:
+            while all(member.raft_id == self._raft.id for member in self._raft.conf.members):
+                self._regrouped.clear()
+                await self._regrouped.wait()
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await self._changed.wait()

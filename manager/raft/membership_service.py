@@ -37,8 +37,7 @@ from flota.v1.raft_pb2_grpc import RaftMembershipServicer
 
 _log = structlog.get_logger("raft.membership")
 _POLL_INTERVAL = 0.1
-# The poll interval while there is no learner. `join` wakes the loop for a new learner, so these polls only check
-# whether this member's address has changed.
+# The poll interval while there is no learner, but the group has another address for this member.
 _SLOW_POLL_INTERVAL = 0.5
 # Seconds before retrying the promotion of a learner that did not respond.
 _PAUSE = 0.01
@@ -70,7 +69,7 @@ class GroupChanges:
         self._propose, self._read_barrier, self._is_leader, self._send = propose, read_barrier, is_leader, send
         # Whether a node is meant to be a manager.
         self.may_join: Callable[[str], bool] = lambda node_id: True
-        # Set when a learner is waiting to be promoted to voter.
+        # Set when the group has changed, so that a learner may be waiting to be promoted to voter.
         self._joined = asyncio.Event()
         # Set when a message arrives from any member. None while nobody is waiting.
         self._heard: asyncio.Event | None = None
@@ -83,8 +82,10 @@ class GroupChanges:
             if self._raft.conf.learners:
                 await self._wait_for_message(_POLL_INTERVAL)
             else:
+                known = self._known(self._raft.id)
+                has_moved = known is not None and known.address != self._member.address
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(aligned(_SLOW_POLL_INTERVAL)):
+                    async with asyncio.timeout(aligned(_SLOW_POLL_INTERVAL) if has_moved else None):
                         await self._joined.wait()
                 self._joined.clear()
             try:
@@ -96,6 +97,10 @@ class GroupChanges:
             except FlotaError as error:
                 _log.debug("a change of the group has to wait", reason=str(error))
                 await asyncio.sleep(_POLL_INTERVAL * 5)
+
+    def group_changed(self) -> None:
+        """Call this after each change of the configuration."""
+        self._joined.set()
 
     def heard(self) -> None:
         """Wake up any change that is waiting for messages from other members."""

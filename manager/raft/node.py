@@ -559,6 +559,11 @@ class RaftNode:
             self.quorum.removal = "this node was removed from the swarm's managers"
             self._notify()
 
+    def _group_changed(self) -> None:
+        self._set_peers()
+        self.changes.group_changed()
+        self.finder.group_changed()
+
     def _set_peers(self) -> None:
         conf = self.raft.conf
         known = {member.raft_id for member in conf.members} | set(conf.removed)
@@ -730,7 +735,7 @@ class RaftNode:
         restored = 0
         if ready.snapshot is not None:
             await self._snapshots.install(ready.snapshot)
-            self._set_peers()
+            self._group_changed()
             restored = ready.snapshot.index
         # The commit of a membership change must be written too, so that the voters are known after a restart.
         regrouped = any(entry.type == Entry.TYPE_CONF_CHANGE for entry in ready.committed)
@@ -760,7 +765,7 @@ class RaftNode:
                 self._catch_up()
                 result = self.raft.apply_conf_change(entry)
                 self._notify()
-                self._set_peers()
+                self._group_changed()
                 if self.raft.id in self.raft.conf.removed:
                     self.mark_removed("removed by a change of the membership")
             elif entry.data:

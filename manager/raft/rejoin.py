@@ -13,6 +13,7 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
+from flota.base.timer_alignment import aligned
 from flota.manager.raft.core import NO_MEMBER
 from flota.manager.raft.history import conflict, must_rejoin
 from flota.manager.raft.membership import may_vote
@@ -35,7 +36,7 @@ async def until_rejoined(node: RaftNode, named: Collection[str] = ()) -> None:
     """
     had_leader = True
     for checks in itertools.count():
-        await asyncio.sleep(_INTERVAL)
+        await asyncio.sleep(aligned(_INTERVAL))
         has_leader = _has_leader(node)
         is_led, had_leader = has_leader or had_leader, has_leader
         is_asked = named and checks < _NAMED_CHECKS

@@ -10,7 +10,7 @@ from flota.base.traffic.tcp_connections import measure_connections_to
 
 
 class Distance:
-    """What one session knows of its line to host:port."""
+    """What one session knows of its line to host:port, or to unix:PATH."""
 
     def __init__(self, address: str) -> None:
         # Whether the line cannot explain the last slow answer.
@@ -31,5 +31,8 @@ class Distance:
         """Update `is_lan` after slow answers. The kernel answers TCP at once, however busy the processes are."""
         while await self._is_due.wait():
             self._is_due.clear()
+            if self._address.startswith("unix:"):
+                self.is_lan = True
+                continue
             round_trips = [connection.round_trip for connection in await measure_connections_to(self._address)]
             self.is_lan = max(round_trips, default=SLOW_LINE) < SLOW_LINE

@@ -47,11 +47,15 @@ class Link:
         bulk_companions: Sequence[BulkCompanion] = (),
         target: str = "",
         round_trip: float = 0.0,
+        session_target: str = "",
     ) -> None:
-        """`target` is the host:port to connect to, if that is not the manager's `address`."""
+        """`target` is the host:port to connect to, if that is not the manager's `address`.
+
+        `session_target` replaces it for all but bulk data.
+        """
         self.address = address
         self._target = target or address
-        self._channel = session_channel(identity, self._target, round_trip)
+        self._channel = session_channel(identity, session_target or self._target, round_trip)
         # The bulk channel connects on first use.
         self._bulk_channel = node_channel(identity, self._target, _BULK_IDLE_SECONDS)
         # The certificate that this connection presents.

@@ -31,6 +31,8 @@ class OwnManager(NamedTuple):
     local_address: str
     # Its address among the initial managers, if it is one of them.
     advertised_address: str = ""
+    # The path of its socket for sessions; empty if it has none.
+    session_socket: str = ""
 
 
 class Managers:
@@ -74,6 +76,12 @@ class Managers:
     def target(self, address: str) -> str:
         """Return the host:port at which this node connects to the manager with this address."""
         return self._own.local_address if self._own is not None and address in self._own_addresses else address
+
+    def session_target(self, address: str) -> str:
+        """Like `target`, for a session. This machine's manager has a socket for it, which needs no pings."""
+        if self._own is not None and self._own.session_socket and address in self._own_addresses:
+            return f"unix://{self._own.session_socket}"
+        return self.target(address)
 
     def listed(self) -> list[str]:
         """Return the addresses of the managers, best candidate first."""

@@ -143,6 +143,8 @@ class Membership:
         self._connected = False
         self._announcing = False
         self._left = asyncio.Event()
+        # Called when `responsive` may have become False.
+        self.on_problem: Callable[[], None] = lambda: None
 
     @property
     def connected(self) -> bool:
@@ -343,6 +345,7 @@ class Membership:
 
     async def find_quicker_manager(self, session_id: str) -> FlotaError:
         """Wait until a new connection answers for this session, and return the error with which the session ends."""
+        self.on_problem()
         others = [address for address in self._managers.listed() if address != self._address]
         # The same manager is tried too: after a pause, only the connection to it may be dead.
         address = await first_to_answer([*others, self._address], self._link, session_id)
@@ -383,16 +386,17 @@ class Membership:
                 await cancel(serving)
 
     def _link(self, address: str) -> Link:
-        target = self._managers.target(address)
+        target, session_target = self._managers.target(address), self._managers.session_target(address)
         make = partial(
             Session,
             listener=self,
             reporter=self._reporter,
             description=self._description,
             contact=self._contact,
-            address=target,
+            address=session_target,
         )
-        return Link(self._identity, address, make, self._companions, self._bulk_companions, target, self.round_trip)
+        companions = self._companions, self._bulk_companions
+        return Link(self._identity, address, make, *companions, target, self.round_trip, session_target)
 
     def _begin(self, link: Link) -> asyncio.Task[None]:
         self._session, self._resume = link.session, link.session.id
@@ -413,13 +417,18 @@ class Membership:
 
     async def _until_replaced(self, link: Link, serving: asyncio.Task[None]) -> None:
         """Wait until the node has a newer certificate than the link presents. Raises if the session fails."""
+        renewal = asyncio.create_task(self._until_renewed(link))
+        try:
+            await _first(link.until_lost(), serving, renewal)
+        finally:
+            await cancel(renewal)
+        if link.lost is not None:
+            raise link.lost
+
+    async def _until_renewed(self, link: Link) -> None:
         reported_root = self._identity.root_pem
         while self._identity.certificate_pem == link.certificate_pem:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(aligned(_POLL_INTERVAL)):
-                    await _first(link.until_lost(), serving)
-            if link.lost is not None:
-                raise link.lost
+            await asyncio.sleep(aligned(_POLL_INTERVAL))
             # The daemon deletes the identity files when the node leaves.
             with suppress(FileNotFoundError):
                 self._identity.reload()
@@ -455,6 +464,7 @@ class Membership:
     def _after(self, address: str, error: FlotaError) -> float:
         """Record a failed session or connection attempt, and return the backoff in seconds."""
         had_session, self._connected = self._connected, False
+        self.on_problem()
         metrics.SESSION.set(0)
         metrics.SESSIONS.labels(type(error).__name__).inc()
         self._error = str(error)
@@ -487,14 +497,13 @@ class Membership:
             self.assigned(Assigned((), complete=True))
 
 
-async def _first(waiting: Coroutine[Any, Any, None], serving: asyncio.Task[None]) -> None:
-    """Await `waiting`, or return early if `serving` finishes. Propagates the errors of both."""
+async def _first(waiting: Coroutine[Any, Any, None], *others: asyncio.Task[None]) -> None:
+    """Await `waiting`, or return early if one of the `others` finishes. Propagates the errors of all."""
     task = asyncio.create_task(waiting)
     try:
-        await asyncio.wait((task, serving), return_when=asyncio.FIRST_COMPLETED)
-        if serving.done():
-            serving.result()
-        if task.done():
-            task.result()
+        await asyncio.wait((task, *others), return_when=asyncio.FIRST_COMPLETED)
+        for one in (*others, task):
+            if one.done():
+                one.result()
     finally:
         await cancel(task)

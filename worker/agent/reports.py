@@ -34,11 +34,15 @@ class ReportStream:
         self._turn = asyncio.Lock()
         # The error that closed the stream.
         self._ended: FlotaError | None = None
+        # Set to end a pause of the heartbeats.
+        self.heartbeat_wanted = asyncio.Event()
 
     async def run(self) -> None:
         """Run until a FlotaError is raised. All pending reports raise the same error."""
         try:
             async for answer in messages(self._call, SESSION_ENDED):
+                if answer.wants_heartbeat:
+                    self.heartbeat_wanted.set()
                 asked = self._asked.get(answer.number)
                 if asked is not None and not asked.done():
                     asked.set_result(answer)

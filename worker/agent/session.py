@@ -21,6 +21,7 @@ from flota.base.deadlines import (
     SESSION_OPEN_TIMEOUT,
     allowing_for,
 )
+from flota.base.timer_alignment import aligned
 from flota.base.wall_time import wall_time
 from flota.rpc.calls import messages, reply
 from flota.rpc.errors import DeadlineExceeded, FlotaError
@@ -54,7 +55,7 @@ from flota.v1.images_pb2 import (
     RaiseImageCheckpointRequest,
     RecordRemovedImagesRequest,
 )
-from flota.v1.objects_pb2 import NodeDescription
+from flota.v1.objects_pb2 import NodeDescription, NodeUsage
 from flota.worker import metrics
 from flota.worker.agent.assignments import Assembly, Assigned, Gap
 from flota.worker.agent.clock_skew import check_clock
@@ -77,6 +78,9 @@ _GAP_PAUSE = 0.1
 _EARLY = 0.9
 _HELPER_LIMIT = 40.0
 _MIN_HEARTBEAT_GAP = 0.1
+# Seconds between measurements of the node's usage while its heartbeats are paused.
+_MEASURING_INTERVAL = 1.0
+_LATE_REPORT = 0.2
 # The most heartbeats that are sent while an earlier one has no answer.
 _MAX_EXTRA_HEARTBEATS = 8
 
@@ -260,9 +264,10 @@ class Session:
         """Send heartbeats periodically, and early if the description differs from `described`, the one last sent."""
         loop, period = asyncio.get_running_loop(), 0.0
         # The manager may have just become leader, so assume that it knows none of this node's images.
-        held = HeldImages()
+        held, usage = HeldImages(), self._description.usage()
         while True:
-            request = HeartbeatRequest(session_id=self.id, usage=self._description.usage())
+            self._reports.heartbeat_wanted.clear()
+            request = HeartbeatRequest(session_id=self.id, usage=usage, may_pause=True)
             request.usage.round_trip_ms = self._round_trip_ms
             now = self._description.current
             if now != described:
@@ -286,11 +291,39 @@ class Session:
             period = answer.period.seconds + answer.period.nanos / 1e9
             self._contact.period = period or self._contact.period
             earliest = loop.time() + _MIN_HEARTBEAT_GAP
+            if answer.pause:
+                usage = await self._pause(described, held, usage)
+                await asyncio.sleep(earliest - loop.time())
+                continue
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(started + period * _EARLY):
                     await self._description.changed(described, held)
                     # Rate-limit the heartbeats that changes trigger.
                     await asyncio.sleep(earliest - loop.time())
+            usage = self._description.usage()
+
+    async def _pause(self, described: NodeDescription, held: HeldImages, usage: NodeUsage) -> NodeUsage:
+        """Wait until the node has changed, or the leader wants a heartbeat. Return the latest usage.
+
+        Measuring goes on, because the kernel has no event for most pressures.
+        """
+        ends = [
+            asyncio.create_task(self._description.changed(described, held)),
+            asyncio.create_task(self._reports.heartbeat_wanted.wait()),
+        ]
+        self._contact.close()
+        try:
+            while True:
+                pause = aligned(_MEASURING_INTERVAL)
+                done, _ = await asyncio.wait(ends, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    return usage
+                earlier, usage = usage, self._description.usage()
+                if earlier.HasField("task_memory") and not usage.HasField("task_memory"):
+                    usage.task_memory.CopyFrom(earlier.task_memory)
+        finally:
+            self._contact.answered()
+            await cancel(*ends)
 
     async def _hedged_heartbeat(
         self, request: HeartbeatRequest, hedge_after: float, group: TaskGroup
@@ -371,7 +404,12 @@ class Session:
 
     async def _send(self, updates: list[Update]) -> None:
         request = UpdateTaskStatusRequest(session_id=self.id, updates=updates)
-        await self._reports.update(request, REPORT_TIMEOUT)
+        # A late answer ends a pause, because only a heartbeat shows whether the manager hangs.
+        doubt = asyncio.get_running_loop().call_later(_LATE_REPORT, self._reports.heartbeat_wanted.set)
+        try:
+            await self._reports.update(request, REPORT_TIMEOUT)
+        finally:
+            doubt.cancel()
 
 
 def first_of(failures: BaseExceptionGroup[BaseException]) -> BaseException:

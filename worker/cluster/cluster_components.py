@@ -101,8 +101,8 @@ class ClusterComponents:
             containers_memory=runtime.memory.left_and_limit,
             task_memory=lambda: runtime.take_memory_sample(),
         )
-        own = OwnManager(config.node_id, config.local_manager, config.own_manager) if config.local_manager else None
-        managers = Managers(config.managers, SystemRandom(), config.join_addresses, own)
+        own = OwnManager(config.node_id, config.local_manager, config.own_manager, config.session_socket)
+        managers = Managers(config.managers, SystemRandom(), config.join_addresses, own if own.local_address else None)
         self._reverse_proxy = ReverseProxy(
             run / "door",
             network.ingress,
@@ -147,6 +147,7 @@ class ClusterComponents:
             (self._logs.run, answering),
             self._in_force,
         )
+        self.session.on_problem = self.autonomy.wake
         self._listeners: dict[str, tuple[str, int]] = {}
         self._watch_listeners = partial(watch_listeners, self.identity.directory, self._listeners)
         self._check_ports = partial(network.listeners.run, partial(_serving, tasks), self.description.refresh_soon)

@@ -6,7 +6,7 @@ crashed task, it determines whether a manager will replace the task or its contr
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from contextlib import closing
 
 import structlog
@@ -60,12 +60,18 @@ class Autonomy:
         self._readiness = Readiness(self._hold_limit.apply)
         self._suspicion = Suspicion()
         self._avoided: set[str] = set()
+        self._woken = asyncio.Event()
+
+    def wake(self) -> None:
+        """End the wait of a node that has nothing to probe. Call this when the session fails."""
+        self._woken.set()
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
         """Apply the managers' assignments."""
         self._has_assignments = True
         self._saved.discard()
         self._readiness.apply(changes, complete)
+        self.wake()
 
     def _pass_on(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
         try:
@@ -89,6 +95,7 @@ class Autonomy:
         unready = status.container.unhealthy and not is_over(status.state)
         self._readiness.set_down(task_id, unready or is_over(status.state))
         (self._network.probes.unready.add if unready else self._network.probes.unready.discard)(task_id)
+        self.wake()
 
     def forget(self, task_id: str) -> None:
         """Forget a local task that has been removed."""
@@ -122,6 +129,7 @@ class Autonomy:
             _log.warning("no manager answers: using the networks as the last worker knew them")
             self._readiness.apply(saved, complete=True)
         while True:
+            self._woken.clear()
             if not self._has_session():
                 self.save()
             await self._network.probes.mute()
@@ -129,18 +137,23 @@ class Autonomy:
             if self._has_session() and self._suspicion.is_calm:
                 await self._network.probes.mute()
                 await asyncio.sleep(aligned(TIMEOUT))
+                if not (self._peers() or self._avoided or self._network.probes.has_unready):
+                    await self._woken.wait()
 
     async def probe_data_path(self) -> None:
         """Report paths that lose traffic, including those to tasks that this node avoids. Runs until cancelled."""
         await self._network.data_path.run(self._readiness.ready, self._has_session)
 
-    async def _probe(self) -> None:
+    def _peers(self) -> dict[str, Mapping[str, NetworkPeer]]:
         # Local tasks are probed too: if they also fail, the failures of remote tasks prove nothing.
-        peers = {
+        return {
             network_id: tasks
             for network_id, tasks in self._readiness.ready.items()
             if any(peer.node_id != self._node_id for peer in tasks.values())
         }
+
+    async def _probe(self) -> None:
+        peers = self._peers()
         # By network and address.
         targets: dict[str, dict[str, NetworkPeer]] = {}
         for network_id, task_id in self._suspicion.choose(peers, not self._has_session(), self._needs_no_probe):

@@ -49,12 +49,16 @@ class Changes:
             self._inotify.close()
 
     @contextmanager
-    def watch(self, directory: Path, wake: Wake) -> Iterator[None]:
-        """Call `wake` whenever something in the directory changes, for the duration of the block."""
+    def watch(self, directory: Path, wake: Wake, mask: Mask | None = None) -> Iterator[None]:
+        """Call `wake` whenever something in the directory changes, for the duration of the block.
+
+        The directory's first watcher may select other events with `mask`.
+        """
         waiting = self._waiting.setdefault(directory, [])
         if not waiting:
-            self._watches[directory] = self._add(directory)
-            self._needs_polling.set()
+            self._watches[directory] = self._add(directory, mask or self._mask)
+            if self._watches[directory] is None:
+                self._needs_polling.set()
         waiting.append(wake)
         try:
             yield
@@ -64,11 +68,11 @@ class Changes:
                 del self._waiting[directory]
                 self._remove(self._watches.pop(directory))
 
-    def _add(self, directory: Path) -> Watch | None:
+    def _add(self, directory: Path, mask: Mask) -> Watch | None:
         if self._inotify is None:
             return None
         try:
-            return self._inotify.add_watch(directory, self._mask)
+            return self._inotify.add_watch(directory, mask)
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:

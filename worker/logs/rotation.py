@@ -31,9 +31,11 @@ from flota.worker.logs.changes import Changes
 _log = structlog.get_logger("logs")
 _FILE = "rotation.json"
 _PUT_IN_PLACE = Mask.MOVED_TO | Mask.ONLYDIR
-# A log with a size limit above `_SMALL` is polled every `_PERIOD` seconds. Its rotation is set up once it is 1/`_PART`
-# full.
+_WRITTEN = Mask.MODIFY | Mask.ONLYDIR
+# A log with a size limit above `_SMALL` is polled every `_PERIOD` seconds, from a write until `_QUIET_POLLS` polls have
+# found no growth. Its rotation is set up once it is 1/`_PART` full.
 _PERIOD = 1.0
+_QUIET_POLLS = 10
 _PART = 4
 _SMALL = 16 << 20
 
@@ -62,9 +64,12 @@ class Rule:
 class _RotatedLog:
     log: Path
     rule: Rule
-    # Holds the inotify watch that reports conmon's rotations.
+    # Holds the inotify watch that reports conmon's rotations, or the next write to a quiet log that is not armed.
     watched: ExitStack = field(default_factory=ExitStack)
     armed: bool = False
+    size: int = 0
+    # The remaining polls, unless the log grows.
+    polls: int = _QUIET_POLLS
 
 
 class Rotation:
@@ -103,7 +108,7 @@ class Rotation:
         """Rotate the log of a container from now on."""
         if container_id in self._kept:
             return
-        waits = any(not one.armed for one in self._kept.values())
+        waits = bool(self._polled())
         self._kept[container_id] = one = _RotatedLog(log, rule)
         if rule.size <= _SMALL:
             self._arm(container_id, one)
@@ -125,27 +130,47 @@ class Rotation:
             self._woken.set()
 
         one.armed = True
+        one.watched.close()
         one.watched.enter_context(self._changes.watch(one.log.parent, wake))
         wake()
 
+    def _polled(self) -> list[tuple[str, _RotatedLog]]:
+        return [(name, one) for name, one in self._kept.items() if not one.armed and one.polls]
+
+    def _measured(self, container_id: str, one: _RotatedLog, size: int) -> None:
+        def written() -> None:
+            # A flood of writes must not become a flood of events.
+            one.watched.close()
+            one.polls = _QUIET_POLLS
+            self._woken.set()
+
+        one.polls = one.polls - 1 if size == one.size else _QUIET_POLLS
+        one.size = size
+        if size * _PART > one.rule.size:
+            self._arm(container_id, one)
+        elif one.polls == 1:
+            # The last poll finds what was written before the watch began.
+            one.watched.close()
+            one.watched.enter_context(self._changes.watch(one.log.parent, written, _WRITTEN))
+
     async def _run(self) -> None:
         while True:
-            needs_polling = any(not log.armed for log in self._kept.values())
             try:
-                async with asyncio.timeout(aligned(_PERIOD) if needs_polling else None):
+                async with asyncio.timeout(aligned(_PERIOD) if self._polled() else None):
                     await self._woken.wait()
             except TimeoutError:
                 pass
             self._woken.clear()
-            due, waiting = {*self._due}, [(name, one) for name, one in self._kept.items() if not one.armed]
+            due, waiting = {*self._due}, self._polled()
             self._due.clear()
             for name in due:
                 if (kept := self._kept.get(name)) is not None:
                     await self._call(self._arrange, kept)
             if waiting:
-                for name in await self._loop.run_in_executor(self._threads, _filling, waiting):
-                    if (kept := self._kept.get(name)) is not None and not kept.armed:
-                        self._arm(name, kept)
+                sizes = await self._loop.run_in_executor(self._threads, _sizes, [one.log for _, one in waiting])
+                for (name, one), size in zip(waiting, sizes, strict=True):
+                    if self._kept.get(name) is one:
+                        self._measured(name, one, size)
 
     def _arrange(self, one: _RotatedLog) -> None:
         loose = chain.arrange(one.log, one.rule.files - 1)
@@ -172,9 +197,8 @@ class Rotation:
                 _log.warning("cannot compress a rotated log file", file=str(path), error=str(error))
 
 
-def _filling(waiting: list[tuple[str, _RotatedLog]]) -> list[str]:
-    """Return the containers whose first log file has started to fill."""
-    return [name for name, one in waiting if _size(one.log) * _PART > one.rule.size]
+def _sizes(logs: list[Path]) -> list[int]:
+    return [_size(log) for log in logs]
 
 
 def _size(path: Path) -> int:

@@ -29,6 +29,7 @@ import structlog
 
 from flota.base.background import to_the_end
 from flota.base.files.path_checks import exists
+from flota.base.notifier import Notifier
 from flota.base.threads import Threads
 from flota.base.timer_alignment import aligned
 from flota.specs.limits import CGROUP_REMEDY
@@ -98,6 +99,8 @@ _END_LIMIT = 10.0
 _LEAVE_LIMIT = 5.0
 _LEAVE_PAUSE = 0.005
 _SHARES_INTERVAL = 1.0
+# A change of a container counts as recent for these seconds, in which its owner records it too.
+_RECENT = 3.0
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 
 
@@ -127,6 +130,7 @@ class Runtime:
         self._cgroup_parent = cgroup_parent
         self._containers = KnownContainers()
         self._warming_up: asyncio.Future[None] | None = None
+        self._changes, self._recent_until = Notifier(), 0.0
         self._rotation = Rotation()
         self.shipper = Shipper(state_directory.absolute() / "shipping", self._directories.states)
         self._moves_are_free = False
@@ -218,10 +222,19 @@ class Runtime:
         return missing and f"containers cannot be limited without these cgroup controllers: {missing}; {CGROUP_REMEDY}"
 
     async def maintain_shares(self, running: Callable[[], Sequence[Task]]) -> None:
-        """Periodically set each stack's cgroup weight and memory protection from its running tasks' reservations."""
+        """Keep setting each stack's cgroup weight and memory protection from its running tasks' reservations."""
         while True:
             await self._cgroup_thread.call(partial(self._cgroups.apply_shares, running()))
+            await self.until_changed()
             await asyncio.sleep(aligned(_SHARES_INTERVAL))
+
+    async def until_changed(self) -> None:
+        """Wait until a container has recently been created, started, updated, ended or removed."""
+        await self._changes.wait_for(lambda: asyncio.get_running_loop().time() < self._recent_until)
+
+    def _note_change(self) -> None:
+        self._recent_until = asyncio.get_running_loop().time() + _RECENT
+        self._changes.notify()
 
     async def refresh_programs(self) -> None:
         """Detect the installed runtime programs and the online CPUs again. Raises RuntimeUnavailable, OSError."""
@@ -387,6 +400,7 @@ class Runtime:
         await self._freezer.rested(container_id)
         one = self._containers.require(container_id)
         await self._program.start(container_id, one.signal)
+        self._note_change()
         return Running(one.record.pid, container_id)
 
     def runs(self, container_id: str) -> bool:
@@ -449,6 +463,7 @@ class Runtime:
         if not self.runs(container_id):
             return
         await self._program.update(container_id, resources, self._directories.paths(container_id).bundle)
+        self._note_change()
         if not wanted.pids_limit:
             try:
                 await self._in_thread(self._cgroups.allow_processes, container_id)
@@ -601,6 +616,8 @@ class Runtime:
         paths = self._directories.paths(container_id)
         one = Monitored(record, paths.bundle, partial(self._with_cause, container_id))
         self._containers[container_id] = one
+        self._note_change()
+        one.exit.add_done_callback(lambda _: self._note_change())
         if rule is not None:
             self._rotation.follow(container_id, paths.log, rule)
         self.shipper.follow(container_id, paths.log, one.exit)
@@ -646,6 +663,7 @@ class Runtime:
         except OSError as error:
             raise ContainerError(f"container {container_id} could not be removed: {error}") from None
         self._containers.pop(container_id, None)
+        self._note_change()
         self._freezer.forget(container_id)
 
     async def _leave_group(self, container_id: str) -> None:

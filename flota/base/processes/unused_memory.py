@@ -11,6 +11,8 @@ import sys
 import time
 from pathlib import Path
 
+from flota.base.timer_alignment import aligned
+
 # Trim the heap once the process has grown by this many bytes and at least this many are free.
 _MAX_GROWTH = 2 << 20
 # Collect garbage once Python has allocated _MIN_NEW_BLOCKS more memory blocks. Do not collect above a total of
@@ -30,7 +32,7 @@ async def give_back_memory(interval: float = 5.0) -> None:
     """Periodically return free heap pages to the kernel. Runs until cancelled."""
     lowest = _anonymous_bytes()
     while True:
-        await asyncio.sleep(interval)
+        await asyncio.sleep(aligned(interval))
         now = _anonymous_bytes()
         lowest = min(lowest, now)
         if now - lowest > _MAX_GROWTH and _free_on_heap() > _MAX_GROWTH:
@@ -47,7 +49,7 @@ async def collect_cycles(interval: float = 5.0) -> None:
     """
     lowest = sys.getallocatedblocks()
     while True:
-        await asyncio.sleep(interval)
+        await asyncio.sleep(aligned(interval))
         blocks = sys.getallocatedblocks()
         lowest = min(lowest, blocks)
         if lowest + _MIN_NEW_BLOCKS < blocks < _MAX_BLOCKS:

@@ -7,7 +7,7 @@
     DOWN           its heartbeats have timed out, or it ended its session
 
 A late daemon is no dead machine: a node that answers probes (late_nodes.py) keeps its state for LATE_DAEMON_TIMEOUT.
-A far node's deadlines also allow for its round trips, and no other node's do.
+A far node's deadlines also allow for its round trips, and no other node's do. A swarm's only node has no deadline.
 
 Traffic avoids a node that is DOWN. Replacing its tasks is delayed (`loss`) if this leader is new or may itself be
 partitioned (suspicion.py). Only state changes are reported (`changed`). A heartbeat just moves a deadline in memory.
@@ -350,12 +350,17 @@ class Presence:
     def _probe_lead(self) -> float:
         return GRACE * self.asked_period / 2
 
-    def calm_until(self) -> float:
-        """Return when the leader's node becomes late, if it is the only node and is connected. Otherwise -inf."""
+    def pause(self) -> None:
+        """Expect no heartbeats from the leader's node, which has just sent one, until `resume` or its next one."""
+        node = self._nodes[self._own_node_id]
+        node.due = node.deadline = math.inf
+
+    def resume(self, now: float) -> None:
+        """End a pause, as if the leader's node had just sent a heartbeat."""
         node = self._nodes.get(self._own_node_id)
-        if len(self._nodes) > 1 or node is None or node.state != NodeState.NODE_STATE_READY or node.quiet > -math.inf:
-            return -math.inf
-        return node.deadline - self._probe_lead
+        if node is not None and node.deadline == math.inf:
+            node.heard, node.due = now, now + self.period
+            self._put(self._own_node_id, node, now + GRACE * self.period)
 
     def restarting(self) -> list[str]:
         """Return the nodes that have announced a restart."""
@@ -394,7 +399,9 @@ class Presence:
         The report is ignored if the node has since made contact through another connection.
         """
         node = self._nodes.get(node_id)
-        if node is None or node.session is None or node.heard > now - seconds + _MAX_TRANSIT_TIME:
+        if node is None or node.session is None or node.deadline == math.inf:
+            return
+        if node.heard > now - seconds + _MAX_TRANSIT_TIME:
             return
         node.quiet = now - seconds
         if seconds >= GRACE * self.asked_period + self._round_trips.get(node_id, 0.0):
@@ -550,8 +557,18 @@ class Presence:
         return max(MANY, MANY_PART * len(self._nodes))
 
     def next_alarm(self) -> float | None:
-        """When to call `expire` next."""
-        return self._alarms[0][0] if self._alarms else None
+        """When to call `expire` next. Alarms that heartbeats have outdated are moved or dropped first."""
+        while self._alarms:
+            at, node_id = self._alarms[0]
+            node = self._nodes.get(node_id)
+            if node is None or node.alarm != at or node.state == NodeState.NODE_STATE_DOWN:
+                heapq.heappop(self._alarms)
+            elif node.deadline > at:
+                heapq.heappop(self._alarms)
+                self._set_alarm(node_id, node, node.deadline)
+            else:
+                return at
+        return None
 
     def _down(self, node_id: str, node: _Node, reason: str) -> None:
         node.session = None
@@ -575,7 +592,8 @@ class Presence:
 
     def _set_alarm(self, node_id: str, node: _Node, at: float) -> None:
         node.alarm = at
-        heapq.heappush(self._alarms, (node.alarm, node_id))
+        if at < math.inf:
+            heapq.heappush(self._alarms, (at, node_id))
 
 
 def _is_missing(node: _Node) -> bool:

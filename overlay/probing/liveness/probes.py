@@ -190,6 +190,11 @@ class Probes:
             return task_namespace(self._run_directory, source.id)
         raise OverlayError(f"network {network_id} is not on this node")
 
+    @property
+    def has_unready(self) -> bool:
+        """Whether `mute` may have work without another change of `unready`."""
+        return bool(self.unready or self._muted)
+
     async def mute(self) -> None:
         """Make exactly the attached tasks in `unready` drop probes."""
         attached = self._wanted.tasks

@@ -214,7 +214,10 @@ class HeartbeatRequest(_message.Message):
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     IMAGES_FIELD_NUMBER: _builtins.int
+    MAY_PAUSE_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
+    may_pause: _builtins.bool
+    """The worker understands HeartbeatResponse.pause."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription:
         """The full node description. Set only if it has changed since it was last sent in this session."""
@@ -236,10 +239,11 @@ class HeartbeatRequest(_message.Message):
         description: _objects_pb2.NodeDescription | None = ...,
         usage: _objects_pb2.NodeUsage | None = ...,
         images: _images_pb2.HeldImages | None = ...,
+        may_pause: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "images", b"images", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "images", b"images", "session_id", b"session_id", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "images", b"images", "may_pause", b"may_pause", "session_id", b"session_id", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -270,6 +274,11 @@ class HeartbeatResponse(_message.Message):
     PERIOD_FIELD_NUMBER: _builtins.int
     LEADER_TIME_FIELD_NUMBER: _builtins.int
     ABSENT_NODES_FIELD_NUMBER: _builtins.int
+    PAUSE_FIELD_NUMBER: _builtins.int
+    pause: _builtins.bool
+    """This is the swarm's only node. Its next heartbeat is due when its description or its images change, or after
+    ReportAnswer.wants_heartbeat.
+    """
     @_builtins.property
     def period(self) -> _duration_pb2.Duration:
         """The next heartbeat is due within this period, which includes jitter. After three periods without one, the node is
@@ -292,10 +301,11 @@ class HeartbeatResponse(_message.Message):
         period: _duration_pb2.Duration | None = ...,
         leader_time: _timestamp_pb2.Timestamp | None = ...,
         absent_nodes: Global___HeartbeatResponse.Nodes | None = ...,
+        pause: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["absent_nodes", b"absent_nodes", "leader_time", b"leader_time", "period", b"period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_nodes", b"absent_nodes", "leader_time", b"leader_time", "period", b"period"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_nodes", b"absent_nodes", "leader_time", b"leader_time", "pause", b"pause", "period", b"period"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1084,11 +1094,14 @@ class ReportAnswer(_message.Message):
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
+    WANTS_HEARTBEAT_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The number of the report being answered."""
     code: _builtins.int
     """The gRPC status code and message that the equivalent unary call would have returned."""
     message: _builtins.str
+    wants_heartbeat: _builtins.bool
+    """Set in a message that answers no report, and ends HeartbeatResponse.pause."""
     @_builtins.property
     def heartbeat(self) -> Global___HeartbeatResponse:
         """Set in the answer to a heartbeat."""
@@ -1100,10 +1113,11 @@ class ReportAnswer(_message.Message):
         code: _builtins.int = ...,
         message: _builtins.str = ...,
         heartbeat: Global___HeartbeatResponse | None = ...,
+        wants_heartbeat: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "heartbeat", b"heartbeat", "message", b"message", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "heartbeat", b"heartbeat", "message", b"message", "number", b"number", "wants_heartbeat", b"wants_heartbeat"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

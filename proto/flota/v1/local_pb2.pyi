@@ -2594,7 +2594,7 @@ class ManagerReport(_message.Message):
 Global___ManagerReport: _TypeAlias = ManagerReport  # noqa: Y015
 
 @_typing.final
-class ListConditionsRequest(_message.Message):
+class WatchConditionsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -2606,10 +2606,10 @@ class ListConditionsRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListConditionsRequest: _TypeAlias = ListConditionsRequest  # noqa: Y015
+Global___WatchConditionsRequest: _TypeAlias = WatchConditionsRequest  # noqa: Y015
 
 @_typing.final
-class ListConditionsResponse(_message.Message):
+class WatchConditionsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONDITIONS_FIELD_NUMBER: _builtins.int
@@ -2626,7 +2626,7 @@ class ListConditionsResponse(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListConditionsResponse: _TypeAlias = ListConditionsResponse  # noqa: Y015
+Global___WatchConditionsResponse: _TypeAlias = WatchConditionsResponse  # noqa: Y015
 
 @_typing.final
 class ResolveImageRequest(_message.Message):

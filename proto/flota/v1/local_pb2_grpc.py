@@ -1714,10 +1714,10 @@ class ManagerHereStub:
                 request_serializer=flota_dot_v1_dot_local__pb2.WatchManagerRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.ManagerReport.FromString,
                 _registered_method=True)
-        self.ListConditions = channel.unary_unary(
-                '/flota.v1.ManagerHere/ListConditions',
-                request_serializer=flota_dot_v1_dot_local__pb2.ListConditionsRequest.SerializeToString,
-                response_deserializer=flota_dot_v1_dot_local__pb2.ListConditionsResponse.FromString,
+        self.WatchConditions = channel.unary_stream(
+                '/flota.v1.ManagerHere/WatchConditions',
+                request_serializer=flota_dot_v1_dot_local__pb2.WatchConditionsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_local__pb2.WatchConditionsResponse.FromString,
                 _registered_method=True)
 
 
@@ -1731,8 +1731,8 @@ class ManagerHereServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListConditions(self, request, context):
-        """Lists the persistent failures of the manager process, whether or not it is the leader.
+    def WatchConditions(self, request, context):
+        """Streams the persistent failures of the manager process, whether or not it is the leader: at once, and after changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1746,10 +1746,10 @@ def add_ManagerHereServicer_to_server(servicer, server):
                     request_deserializer=flota_dot_v1_dot_local__pb2.WatchManagerRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.ManagerReport.SerializeToString,
             ),
-            'ListConditions': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListConditions,
-                    request_deserializer=flota_dot_v1_dot_local__pb2.ListConditionsRequest.FromString,
-                    response_serializer=flota_dot_v1_dot_local__pb2.ListConditionsResponse.SerializeToString,
+            'WatchConditions': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchConditions,
+                    request_deserializer=flota_dot_v1_dot_local__pb2.WatchConditionsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_local__pb2.WatchConditionsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1791,7 +1791,7 @@ class ManagerHere:
             _registered_method=True)
 
     @staticmethod
-    def ListConditions(request,
+    def WatchConditions(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1801,12 +1801,12 @@ class ManagerHere:
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
-            '/flota.v1.ManagerHere/ListConditions',
-            flota_dot_v1_dot_local__pb2.ListConditionsRequest.SerializeToString,
-            flota_dot_v1_dot_local__pb2.ListConditionsResponse.FromString,
+            '/flota.v1.ManagerHere/WatchConditions',
+            flota_dot_v1_dot_local__pb2.WatchConditionsRequest.SerializeToString,
+            flota_dot_v1_dot_local__pb2.WatchConditionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -470,8 +470,8 @@ class ManagerHereStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ManagerHereAsyncStub: ...
     WatchManager: _grpc.UnaryStreamMultiCallable[_local_pb2.WatchManagerRequest, _local_pb2.ManagerReport]
-    ListConditions: _grpc.UnaryUnaryMultiCallable[_local_pb2.ListConditionsRequest, _local_pb2.ListConditionsResponse]
-    """Lists the persistent failures of the manager process, whether or not it is the leader."""
+    WatchConditions: _grpc.UnaryStreamMultiCallable[_local_pb2.WatchConditionsRequest, _local_pb2.WatchConditionsResponse]
+    """Streams the persistent failures of the manager process, whether or not it is the leader: at once, and after changes."""
 
 @_typing.type_check_only
 class ManagerHereAsyncStub(ManagerHereStub):
@@ -479,8 +479,8 @@ class ManagerHereAsyncStub(ManagerHereStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     WatchManager: _aio.UnaryStreamMultiCallable[_local_pb2.WatchManagerRequest, _local_pb2.ManagerReport]  # type: ignore[assignment]
-    ListConditions: _aio.UnaryUnaryMultiCallable[_local_pb2.ListConditionsRequest, _local_pb2.ListConditionsResponse]  # type: ignore[assignment]
-    """Lists the persistent failures of the manager process, whether or not it is the leader."""
+    WatchConditions: _aio.UnaryStreamMultiCallable[_local_pb2.WatchConditionsRequest, _local_pb2.WatchConditionsResponse]  # type: ignore[assignment]
+    """Streams the persistent failures of the manager process, whether or not it is the leader: at once, and after changes."""
 
 class ManagerHereServicer(metaclass=_abc_1.ABCMeta):
     """ManagerHere is served on the manager process's socket. Only the daemon calls it."""
@@ -493,11 +493,11 @@ class ManagerHereServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_local_pb2.ManagerReport], _abc.AsyncIterator[_local_pb2.ManagerReport]]: ...
 
     @_abc_1.abstractmethod
-    def ListConditions(
+    def WatchConditions(
         self,
-        request: _local_pb2.ListConditionsRequest,
+        request: _local_pb2.WatchConditionsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_local_pb2.ListConditionsResponse, _abc.Awaitable[_local_pb2.ListConditionsResponse]]:
-        """Lists the persistent failures of the manager process, whether or not it is the leader."""
+    ) -> _typing.Union[_abc.Iterator[_local_pb2.WatchConditionsResponse], _abc.AsyncIterator[_local_pb2.WatchConditionsResponse]]:
+        """Streams the persistent failures of the manager process, whether or not it is the leader: at once, and after changes."""
 
 def add_ManagerHereServicer_to_server(servicer: ManagerHereServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -61,6 +61,7 @@ class ManagerConfig(_message.Message):
     IDENTITY_DIRECTORY_FIELD_NUMBER: _builtins.int
     RAFT_DIRECTORY_FIELD_NUMBER: _builtins.int
     SOCKET_FIELD_NUMBER: _builtins.int
+    SESSION_SOCKET_FIELD_NUMBER: _builtins.int
     LISTEN_ADDRESS_FIELD_NUMBER: _builtins.int
     ADVERTISE_ADDRESS_FIELD_NUMBER: _builtins.int
     METRICS_ADDRESS_FIELD_NUMBER: _builtins.int
@@ -83,6 +84,8 @@ class ManagerConfig(_message.Message):
     """Raft's log and snapshots."""
     socket: _builtins.str
     """Unix socket for this machine's callers."""
+    session_socket: _builtins.str
+    """Unix socket for the session of this machine's worker; empty = none."""
     listen_address: _builtins.str
     """host:port"""
     advertise_address: _builtins.str
@@ -127,6 +130,7 @@ class ManagerConfig(_message.Message):
         identity_directory: _builtins.str = ...,
         raft_directory: _builtins.str = ...,
         socket: _builtins.str = ...,
+        session_socket: _builtins.str = ...,
         listen_address: _builtins.str = ...,
         advertise_address: _builtins.str = ...,
         metrics_address: _builtins.str = ...,
@@ -143,7 +147,7 @@ class ManagerConfig(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["init", b"init"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cgroup_parent", b"cgroup_parent", "cluster_id", b"cluster_id", "credential_helpers", b"credential_helpers", "hostname", b"hostname", "identity_directory", b"identity_directory", "init", b"init", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "metrics_address", b"metrics_address", "node_id", b"node_id", "raft_directory", b"raft_directory", "rejoin_addresses", b"rejoin_addresses", "resolved_advertise_address", b"resolved_advertise_address", "restore_file", b"restore_file", "restore_index", b"restore_index", "root_key", b"root_key", "socket", b"socket", "unlock_keys", b"unlock_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "cgroup_parent", b"cgroup_parent", "cluster_id", b"cluster_id", "credential_helpers", b"credential_helpers", "hostname", b"hostname", "identity_directory", b"identity_directory", "init", b"init", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "metrics_address", b"metrics_address", "node_id", b"node_id", "raft_directory", b"raft_directory", "rejoin_addresses", b"rejoin_addresses", "resolved_advertise_address", b"resolved_advertise_address", "restore_file", b"restore_file", "restore_index", b"restore_index", "root_key", b"root_key", "session_socket", b"session_socket", "socket", b"socket", "unlock_keys", b"unlock_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -198,6 +202,7 @@ class WorkerConfig(_message.Message):
     REBOOT_COMMAND_FIELD_NUMBER: _builtins.int
     LOCAL_MANAGER_FIELD_NUMBER: _builtins.int
     OWN_MANAGER_FIELD_NUMBER: _builtins.int
+    SESSION_SOCKET_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     identity_directory: _builtins.str
@@ -226,6 +231,8 @@ class WorkerConfig(_message.Message):
     """The host:port at which this machine reaches its own manager without a network, whenever it runs one."""
     own_manager: _builtins.str
     """The entry of `managers` that is this node's own manager; empty on a worker."""
+    session_socket: _builtins.str
+    """ManagerConfig.session_socket of that manager; empty = the session uses `local_manager`."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The host:port addresses of the managers to try first."""
@@ -280,10 +287,11 @@ class WorkerConfig(_message.Message):
         reboot_command: _abc.Iterable[_builtins.str] | None = ...,
         local_manager: _builtins.str = ...,
         own_manager: _builtins.str = ...,
+        session_socket: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "cgroup_parent", b"cgroup_parent", "confirmed_at", b"confirmed_at", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "engine_labels", b"engine_labels", "generic_resources", b"generic_resources", "hostname", b"hostname", "identity_directory", b"identity_directory", "image_disk_high", b"image_disk_high", "image_disk_low", b"image_disk_low", "image_max_age_seconds", b"image_max_age_seconds", "insecure_registries", b"insecure_registries", "join_addresses", b"join_addresses", "local_manager", b"local_manager", "managers", b"managers", "metrics_address", b"metrics_address", "moved_at", b"moved_at", "node_id", b"node_id", "own_manager", b"own_manager", "reboot_command", b"reboot_command", "run_directory", b"run_directory", "socket", b"socket", "state_directory", b"state_directory", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "cgroup_parent", b"cgroup_parent", "confirmed_at", b"confirmed_at", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "engine_labels", b"engine_labels", "generic_resources", b"generic_resources", "hostname", b"hostname", "identity_directory", b"identity_directory", "image_disk_high", b"image_disk_high", "image_disk_low", b"image_disk_low", "image_max_age_seconds", b"image_max_age_seconds", "insecure_registries", b"insecure_registries", "join_addresses", b"join_addresses", "local_manager", b"local_manager", "managers", b"managers", "metrics_address", b"metrics_address", "moved_at", b"moved_at", "node_id", b"node_id", "own_manager", b"own_manager", "reboot_command", b"reboot_command", "run_directory", b"run_directory", "session_socket", b"session_socket", "socket", b"socket", "state_directory", b"state_directory", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,6 +32,7 @@ class LeadersClock:
     async def step(self, seconds):
         """Set the leader's clock, as NTP does."""
         self._wall.offset += seconds
+        self._steps.check_soon()
 
     async def fail_over(self, seconds):
         """Elect a leader whose clock is offset by `seconds` from the previous leader's."""
@@ -51,7 +52,7 @@ class LeadersClock:
             return reading
 
         world.clock.now = now
-        steps = ClockSteps(world.store, clock)
+        steps = self._steps = ClockSteps(world.store, clock)
         self._tasks = [world._group.create_task(work) for work in (steps.lead(self._loops), steps.run())]
         world._agent_tasks += self._tasks
 

@@ -262,14 +262,13 @@ def test_one_late_node_extends_no_deadline(watched: Watched) -> None:
     assert dead in presence.expire(12.9)
 
 
-def test_only_a_swarm_of_one_connected_node_is_calm_until_that_node_is_late() -> None:
+def test_a_paused_node_has_no_deadline_until_it_is_resumed() -> None:
     presence = Presence(Random(3), lambda *_: None, "m1")
     session, _ = presence.open("m1", "", 0.0)
-    calm_until = presence.calm_until()
-    assert (presence.late(calm_until), presence.late(calm_until + 0.01)) == ([], ["m1"])
-    presence.open("w1", "", 0.0)
-    assert presence.calm_until() < 0
-    presence.forget("w1")
-    assert presence.calm_until() == calm_until
-    presence.detach(session, 0.1)
-    assert presence.calm_until() < 0
+    presence.pause()
+    presence.silent("m1", 60.0, 100.0)
+    assert (presence.expire(100.0), presence.late(100.0), presence.absent(100.0)) == ([], [], [])
+    assert presence.next_alarm() is None
+    presence.resume(100.0)
+    assert presence.expire(102.9) == []
+    assert presence.expire(103.0) == [session]

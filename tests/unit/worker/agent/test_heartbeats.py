@@ -42,7 +42,7 @@ def test_a_change_is_sent_early_but_a_burst_of_changes_only_once(changes_at, hea
         for at in changes_at:
             loop.call_later(at, rename, at)
         session = Session(Mock(), Mock(), Mock(), description, Contact())
-        session._reports = SimpleNamespace(heartbeat=heartbeat)
+        session._reports = SimpleNamespace(heartbeat=heartbeat, heartbeat_wanted=asyncio.Event())
         beating = asyncio.create_task(session._heartbeat(description.current, Mock()))
         await asyncio.sleep(2)
         await cancel(beating)
@@ -58,7 +58,7 @@ class SlowLine:
         self.round_trip, self.new_connection = round_trip, new_connection
         self.sent, self.reported, self.applied = [], [], []
         self.session = Session(Mock(), self, Mock(), Description(NodeDescription), Contact())
-        self.session._reports = self
+        self.session._reports, self.heartbeat_wanted = self, asyncio.Event()
 
     async def heartbeat(self, request, limit):
         self.sent.append(asyncio.get_running_loop().time())

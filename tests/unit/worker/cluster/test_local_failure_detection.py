@@ -138,3 +138,27 @@ def test_a_worker_on_a_lan_probes_every_task(round_trip, absent):
     contact.absent_nodes = frozenset()
     contact.round_trip.record(round_trip)
     assert contact.absent_nodes_if_slow == absent
+
+
+@virtual
+async def test_a_node_without_remote_tasks_waits_for_one_or_for_the_loss_of_its_session():
+    session, saved = {"works": True}, Mock(exists=False)
+    probes = Mock(send=AsyncMock(return_value=Sent({})), mute=AsyncMock(), answers=Answers(), has_unready=False)
+    autonomy = Autonomy("own", Mock(probes=probes), Mock(), saved, Mock(), lambda: session["works"])
+    autonomy.apply([], complete=True)
+    running = asyncio.create_task(autonomy.run())
+    await asyncio.sleep(10)
+    probes.mute.reset_mock()
+    await asyncio.sleep(600)
+    assert not probes.mute.called
+    session["works"] = False
+    autonomy.wake()
+    await asyncio.sleep(0.1)
+    assert saved.save.called
+    session["works"] = True
+    await asyncio.sleep(10)
+    peer = NetworkPeer(network_id="net", service_id="web", task_id="t", node_id="w1", addresses=["t"], ready=True)
+    autonomy.apply([AssignmentChange(peer=peer)], complete=False)
+    await asyncio.sleep(0.1)
+    assert probes.send.called
+    running.cancel()
