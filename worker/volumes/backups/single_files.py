@@ -6,33 +6,55 @@ A task may change the volume meanwhile, so its directories are entered by descri
 import os
 import stat
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.volumes.transfer import system
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_MAX_PASSES = 10
 
 
 def put_back(restored: Path, data: Path, kept: Callable[[], Path]) -> None:
-    """Merge the tree `restored` into `data`. Raises FailedPrecondition before any change, and OSError.
+    """Merge the tree `restored` into `data`. Raises FailedPrecondition and OSError.
 
-    Each file that is replaced first gets a link in the directory that `kept` returns. All are on one file system.
+    Each file that is replaced moves to the directory that `kept` returns. All are on one file system. A conflict is
+    refused before any change, unless a task causes it meanwhile.
     """
     root = os.open(data, _DIRECTORY)
     try:
         for _ in _destinations(restored, root, Path()):
             pass
-        for directory, path, is_taken in _destinations(restored, root, Path()):
-            if is_taken:
-                (former := kept() / path).parent.mkdir(parents=True, exist_ok=True)
-                with suppress(FileNotFoundError):
-                    os.link(path.name, former, src_dir_fd=directory, follow_symlinks=False)
-            os.rename(restored / path, path.name, dst_dir_fd=directory)
-        system.sync_file_system(root)
+        for _ in range(_MAX_PASSES):
+            destinations = _destinations(restored, root, Path())
+            left = [path for at, path, is_taken in destinations if not _move(restored, at, path, is_taken, kept)]
+            if not left:
+                system.sync_file_system(root)
+                return
+        raise FailedPrecondition(f"a task keeps creating and removing {str(left[0])!r}: only the rest is restored")
     finally:
         os.close(root)
+
+
+def _move(restored: Path, directory: int, path: Path, is_taken: bool, kept: Callable[[], Path]) -> bool:
+    """Move one entry into `directory`. Returns False, and leaves it, if `is_taken` no longer holds."""
+    if not is_taken:
+        try:
+            system.rename(restored / path, directory, path.name, system.RENAME_NOREPLACE)
+        except (FileExistsError, FileNotFoundError):
+            return False
+        return True
+    # Exchange the files from there, so that the former one is in a volume at every moment.
+    (former := kept() / path).parent.mkdir(parents=True, exist_ok=True)
+    (restored / path).rename(former)
+    try:
+        system.rename(former, directory, path.name, system.RENAME_EXCHANGE)
+    except OSError as error:
+        former.rename(restored / path)
+        if not isinstance(error, FileNotFoundError):
+            raise
+        return False
+    return True
 
 
 def _destinations(restored: Path, directory: int, below: Path) -> Iterator[tuple[int, Path, bool]]:

@@ -3,12 +3,15 @@
 import ctypes
 import errno
 import os
+from pathlib import Path
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
 _libc.sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
 _PUNCH_HOLE_KEEP_SIZE = 0x03
 _SYNC_FILE_RANGE_WRITE = 2
+_AT_FDCWD = -100
+RENAME_NOREPLACE, RENAME_EXCHANGE = 1, 2
 # statfs(2): TMPFS_MAGIC, RAMFS_MAGIC.
 _IN_MEMORY = (0x01021994, 0x858458F6)
 # EXT4_SUPER_MAGIC, XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC, TMPFS_MAGIC.
@@ -32,6 +35,11 @@ def sync_file_system(descriptor: int) -> None:
         _check(_libc.syncfs(descriptor))
     except OSError as error:
         raise SyncFailed(error.errno, error.strerror) from None
+
+
+def rename(source: Path, directory: int, name: str, flags: int) -> None:
+    """renameat2(2), to `name` in the open `directory`."""
+    _check(_libc.renameat2(_AT_FDCWD, os.fsencode(source), directory, os.fsencode(name), flags))
 
 
 def begin_writeback(descriptor: int) -> None:

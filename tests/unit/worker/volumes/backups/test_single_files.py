@@ -11,6 +11,7 @@ from flota.specs.errors import BadValue
 from flota.specs.volumes.backup_paths import normalized
 from flota.v1.backups_pb2 import BackupRepository, SaveVolumeRequest, SnapshotFilesRequest
 from flota.worker.volumes.backups.single_files import put_back
+from flota.worker.volumes.transfer import system
 from tests.unit.worker.volumes.backups.worker import Worker
 
 CHEAP_KEYS = Path(__file__).parents[4] / "cluster/backups/bin"
@@ -93,6 +94,31 @@ def test_a_link_in_the_place_of_a_file_is_kept_and_not_followed(tmp_path, synced
     put_back(write(tmp_path / "restored", a="saved"), data, lambda: tmp_path / "kept")
     assert (contents(data), contents(outside)) == ({"a": "saved", "b": "later"}, {"one": "outside"})
     assert (tmp_path / "kept/a").readlink() == outside / "one"
+
+
+@pytest.mark.parametrize(
+    ("before", "meanwhile", "after", "kept"),
+    [
+        ({"d/b": "later"}, {"d/a": "new"}, {"d/b": "later"}, {"d/a": "new"}),
+        ({"d/a": "later"}, {"d/a": "new"}, {}, {"d/a": "new"}),
+        ({"d/a": "later"}, {}, {}, {}),
+        ({"b": "later"}, {"d/a": "new", "d/b": "new"}, {"b": "later", "d/b": "new"}, {"d/a": "new"}),
+    ],
+    ids=["created", "replaced", "removed", "directory created"],
+)
+def test_nothing_is_lost_that_a_task_writes_just_before_the_rename(
+    tmp_path, monkeypatch, synced, before, meanwhile, after, kept
+):
+    def rename_after_the_task(*arguments):
+        monkeypatch.setattr(system, "rename", rename)
+        (data / "d/a").unlink(missing_ok=True)
+        write(data, **meanwhile)
+        rename(*arguments)
+
+    data, rename = write(tmp_path / "data", **before), system.rename
+    monkeypatch.setattr(system, "rename", rename_after_the_task)
+    put_back(write(tmp_path / "restored", **{"d/a": "saved"}), data, lambda: tmp_path / "kept")
+    assert (contents(data), contents(tmp_path / "kept")) == (after | {"d/a": "saved"}, kept)
 
 
 def test_paths_are_relative_to_the_volume():
