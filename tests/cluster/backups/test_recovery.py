@@ -174,3 +174,40 @@ def test_a_recovery_takes_the_newest_state_of_any_target_and_the_copies_on_a_sur
     assert "Volume data restored from its copy on w1" in output
     assert survivor.flota("exec", "db", "cat", "/data/rows", "/wal/rows").split() == ["today", "today"]
     assert "later" in survivor.flota("config", "ls")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_recovery_without_a_lost_target_restores_the_older_backup_of_another(make_lab, tmp_path):
+    old, new = make_lab(2, 0, swarm=False).nodes.values()
+    (tmp_path / "password").write_text(PASSWORD)
+    old.flota("swarm", "init", "--advertise-addr", old.address)
+    old.flota(
+        "service",
+        "create",
+        "--name",
+        "db",
+        *QUICK,
+        "--mount",
+        "source=data,target=/data",
+        "busybox:latest",
+        "sleep",
+        "1d",
+    )
+    for name in ("left", "lost"):
+        (tmp_path / name).mkdir()
+        target(old, name, f"{tmp_path}/{name}")
+        old.flota("exec", "db", "sh", "-c", f"echo {name} >/data/rows")
+        old.flota("volume", "backup", "create", "--to", name, "--pause", "30s", "data")
+    for name in ("left", "lost"):
+        old.flota("backup", "create", "--to", name)
+    old.flota("swarm", "leave", "--force")
+    (tmp_path / "lost").rename(tmp_path / "away")
+
+    recover = ["flota", "recover", "--force", "--password-file", f"{tmp_path}/password", f"{tmp_path}/left"]
+    stopped = new.exec([*recover, "--without-target=left"], check=False, timeout=400)
+    assert (stopped.returncode, stopped.stderr.split()[-2:]) == (1, ["--without-target", "lost"])
+    done = new.exec([*recover, "--without-target=lost"], check=False, timeout=400)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "target lost cannot be read" in done.stderr
+    assert new.flota("exec", "db", "cat", "/data/rows") == "left\n"
