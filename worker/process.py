@@ -420,6 +420,7 @@ class Worker:
         add_ContainersServicer_to_server(calls, server)
         backups = BackupServicer(state, self._description.hostname, self._runtime, self._snapshots.take, self._copies)
         stack.push_async_callback(cancel, essential(backups.clean_up(), "removing unfinished backups"))
+        stack.push_async_callback(cancel, essential(backups.kept_snapshots.run(), "expiring the snapshots of backups"))
         stack.push_async_callback(cancel, essential(self._restore_tests.clean_up(), "removing scratch space"))
         volume_data = DataCalls(self._description.hostname, self._copies, self._snapshots.take)
         add_VolumeDataServicer_to_server(volume_data, server)

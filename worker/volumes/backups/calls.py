@@ -2,7 +2,8 @@
 
     STATE/backups/cache           restic's cache
     STATE/backups/mounts          where a restore mounts the storage of a volume with driver options
-    STATE/volumes/.backup-TOKEN   a job's directory: a local snapshot and the pending `after` command, or a restore
+    STATE/volumes/.backup-TOKEN   a job's directory: a local snapshot and the pending `after` command, or a restore.
+                                  Also a snapshot that is kept for the next backup (kept_snapshots.py)
 
 A job holds a reference to its volume, named after the job's directory. If the worker is killed, the next worker finds
 the directory and releases the reference.
@@ -53,6 +54,7 @@ from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes import disk_errors, driver_mounts, histories, origins
 from flota.worker.volumes.backups import disk_reserve, external, restored, single_files, swap
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
+from flota.worker.volumes.backups.kept_snapshots import KeptSnapshots
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.space import NoSpace
 from flota.worker.volumes.store import Volume, VolumeNotFound, check_name
@@ -66,7 +68,7 @@ _DEFAULT_PAUSE = 5.0
 _SHARES = ("nfs", "nfs4", "cifs", "smb3")
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Job:
     """The backup of one volume, whose files are in `data`."""
 
@@ -75,6 +77,8 @@ class _Job:
     work: Path
     data: Path
     made: BackUpResponse
+    # Where the local snapshot is, if it outlasts the job.
+    kept_place: Path | None = None
 
     @property
     def volume(self) -> str:
@@ -83,7 +87,7 @@ class _Job:
     @property
     def source(self) -> Path:
         """The directory that restic reads."""
-        return self.data if self.request.plan.live else self.work / self.data.name
+        return self.data if self.request.plan.live else (self.kept_place or self.work) / self.data.name
 
     @property
     def pause(self) -> float:
@@ -103,6 +107,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         self._mounts = state / "backups" / "mounts"
         self._left = list(self._directory.glob(f"{_PREFIX}*"))
         self._owes_no_command = asyncio.Event()
+        self.kept_snapshots = KeptSnapshots(self._volumes, self._new_place)
 
     async def clean_up(self) -> None:
         """Run the pending `after` commands of an earlier worker's jobs, and remove the jobs' directories."""
@@ -126,7 +131,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                 jobs = [await self._begin(one, stack) for one in (request, *request.others)]
                 _mark_as_set(jobs)
                 async with self._commands_around(jobs):
-                    await self._read(jobs)
+                    await self._read(jobs, stack)
                 for job in jobs:
                     if not job.request.plan.live:
                         await self._save(job)
@@ -174,11 +179,15 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                 await stack.enter_async_context(commands)
             yield
 
-    async def _read(self, jobs: list[_Job]) -> None:
+    async def _read(self, jobs: list[_Job], stack: AsyncExitStack) -> None:
         """Take a local snapshot of all volumes. A live backup uses no snapshot, and is saved directly here."""
         for job in jobs:
             sizes = await network_shares.call(("size", job.volume), partial(restored.measure, job.data))
-            job.made.snapshot.size_bytes, job.made.snapshot.hole_bytes = sizes
+            job.made.snapshot.size_bytes, job.made.snapshot.hole_bytes, on_disk = sizes
+            if not job.request.plan.live:
+                # A backup with a check relies on no earlier one, because the repository may be damaged.
+                kept = self.kept_snapshots.place(job.volume, job.made.snapshot.origin, on_disk, job.request.check)
+                job.kept_place = await stack.enter_async_context(kept)
         if frozen := [job for job in jobs if not job.request.plan.live]:
             await self._take_state({job.volume: job.source for job in frozen}, max(job.pause for job in frozen))
         now = datetime.now(UTC)
@@ -327,9 +336,12 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                 raise
         volumes.changed()
 
+    def _new_place(self) -> Path:
+        return self._directory / f"{_PREFIX}{secrets.token_hex(8)}"
+
     @asynccontextmanager
     async def _workspace(self) -> AsyncIterator[Path]:
-        work = self._directory / f"{_PREFIX}{secrets.token_hex(8)}"
+        work = self._new_place()
         await in_thread(private_directories.directory, self._directory)
         try:
             await in_thread(work.mkdir, 0o700)

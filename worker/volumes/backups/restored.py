@@ -9,6 +9,7 @@ from pathlib import Path
 from flota.base.background import in_thread
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.repository import VOLUME_ROOT, Repository
+from flota.specs.volumes.free_space import Size
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.worker.runtime import processes
 from flota.worker.volumes import space
@@ -20,8 +21,8 @@ _BATCH_SIZE = 200
 _DIG = 'for file; do fallocate --dig-holes -- "$file"; done'
 
 
-def measure(data: Path) -> tuple[int, int]:
-    """Return the total size of the files, and how many of those bytes are holes. Blocks.
+def measure(data: Path) -> tuple[int, int, Size]:
+    """Return the total size of the files, how many of those bytes are holes, and the disk space of the tree. Blocks.
 
     Raises UnreadableFile, OSError.
     """
@@ -29,23 +30,26 @@ def measure(data: Path) -> tuple[int, int]:
     def check(error: OSError) -> None:
         tree.raise_if_unreadable(error, os.path.relpath(error.filename or data, data))
 
-    size = holes = 0
+    size = holes = blocks = files = 0
     linked: set[int] = set()
-    for folder, _, names in os.walk(data, onerror=check):
-        for path in (os.path.join(folder, name) for name in names):
+    for folder, folders, names in os.walk(data, onerror=check):
+        for name in (*folders, *names):
             try:
-                status = os.lstat(path)
+                status = os.lstat(f"{folder}/{name}")
             except FileNotFoundError:
                 # Files may disappear, because the volume is in use.
                 continue
             except OSError as error:
                 check(error)
                 raise
+            blocks += status.st_blocks
+            files += 1
             if stat.S_ISREG(status.st_mode) and status.st_ino not in linked:
-                linked.update([status.st_ino] if status.st_nlink > 1 else [])
+                if status.st_nlink > 1:
+                    linked.add(status.st_ino)
                 size += status.st_size
                 holes += max(0, status.st_size - status.st_blocks * 512) if status.st_size >= _MIN_SPARSE else 0
-    return size, holes
+    return size, holes, Size(blocks * 512, files)
 
 
 async def needed_bytes(repository: Repository, snapshot: BackupSnapshot) -> int:

@@ -5,11 +5,15 @@ only what has changed since. In a volume with many files, the kernel reports the
 passes visit only those. Each snapshot begins with a pass over all files, so it does not depend on earlier events. A
 last pass that exceeds the freeze budget continues after the thaw. Its result is not consistent, but it leaves less work
 for the next attempt.
+
+If the file INDEX is beside a snapshot, it gets the snapshot's index. A later helper then updates that snapshot.
 """
 
 import gc
+import pickle
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from flota.worker.volumes import space
@@ -17,7 +21,8 @@ from flota.worker.volumes.copies import open_files
 from flota.worker.volumes.copies.freeze import Freeze
 from flota.worker.volumes.transfer import helper
 from flota.worker.volumes.transfer.helper import Order
-from flota.worker.volumes.transfer.mirror import Mirror
+from flota.worker.volumes.transfer.index import Index
+from flota.worker.volumes.transfer.mirror import INDEX, Mirror
 
 _MAX_PASSES = 4
 # Changes are tracked with fanotify only in volumes with at least this many files. Scanning a smaller volume takes
@@ -32,10 +37,11 @@ def main(next_order: Callable[[], Order]) -> None:
     budget, and one with the containers to freeze.
     """
     volumes = [(Path(source), Path(snapshot)) for source, snapshot in next_order()["volumes"]]
-    mirrors = [Mirror(source, snapshot) for source, snapshot in volumes]
-    sizes, files = zip(*(mirror.needed() for mirror in mirrors), strict=True)
-    space.require(volumes[0][1], "the local snapshot", sum(sizes), sum(files))
-    _run_passes(mirrors)
+    mirrors = [Mirror(source, snapshot, index=_saved_index(snapshot)) for source, snapshot in volumes]
+    if empty := [mirror for mirror in mirrors if not mirror.files]:
+        sizes, files = zip(*(mirror.needed() for mirror in empty), strict=True)
+        space.require(volumes[0][1], "the local snapshot", sum(sizes), sum(files))
+        _run_passes(empty)
     while True:
         budget = next_order()["budget"]
         for mirror in mirrors:
@@ -58,8 +64,34 @@ def main(next_order: Callable[[], Order]) -> None:
         for mirror in mirrors:
             mirror.finish()
             mirror.stop_tracking()
+        for mirror, (_, snapshot) in zip(mirrors, volumes, strict=True):
+            _save_index(mirror, snapshot)
         clones = all(mirror.clones for mirror in mirrors)
         helper.say(frozen=is_frozen, whole=is_whole, seconds=freeze.seconds, clones=clones)
+
+
+def _saved_index(snapshot: Path) -> Index | None:
+    with suppress(FileNotFoundError):
+        if (path := snapshot.with_name(INDEX)).stat().st_size:
+            with path.open("rb") as file:
+                index: Index = pickle.load(file)
+            return index
+    return None
+
+
+def _save_index(mirror: Mirror, snapshot: Path) -> None:
+    """Fill the file INDEX if it exists, or remove it if no later helper may rely on the snapshot."""
+    if (path := snapshot.with_name(INDEX)).exists():
+        try:
+            # After a failed write, the snapshot would change once the kernel drops its pages.
+            mirror.sync()
+            with path.open("wb") as file:
+                pickler = pickle.Pickler(file)
+                # Otherwise it remembers each object that it has written.
+                pickler.fast = True
+                pickler.dump(mirror.index)
+        except OSError:
+            path.unlink()
 
 
 def _catch_up(mirrors: list[Mirror], budget: float) -> None:

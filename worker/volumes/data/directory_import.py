@@ -114,7 +114,7 @@ class Repeat:
         self._has_clones = False
         self._before = saved_index.load(directory / import_records.INDEX) or scan(directory / "_data")
         self._after = copy.copy(self._before)
-        self._after.entries = dict(self._before.entries)
+        self._after.entries = self._before.entries.copy()
 
     def stage(self) -> Totals:
         """Write the changes and the new index to the work directory. The volume stays as it is."""

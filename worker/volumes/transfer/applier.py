@@ -46,10 +46,14 @@ class _File:
 
 
 class Applier:
-    """Call `apply` for each change of a pass, then `sync`, and then `close`. Methods raise TransferError, OSError."""
+    """Call `apply` for each change of a pass, then `sync`, and then `close`. Methods raise TransferError, OSError.
 
-    def __init__(self, root: Path, index: Index) -> None:
+    Without `reads_back`, `index` is that of the differ whose changes are applied, and only the differ updates it.
+    """
+
+    def __init__(self, root: Path, index: Index, reads_back: bool = True) -> None:
         self.index = index
+        self._reads_back = reads_back
         self._root_path = root
         self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         # Caches the directory of the last change, because changes arrive sorted by path.
@@ -111,7 +115,8 @@ class Applier:
             if wanted is not None and attributes.type_and_size(wanted.attributes)[0] == stat.S_IFDIR:
                 directory = self._enter(path)
                 attributes.write(directory, attributes.unpack(wanted.attributes), wanted.modified)
-                self.index.put(path, Entry(attributes.read(directory, os.fstat(directory)), wanted.modified))
+                if self._reads_back:
+                    self.index.put(path, Entry(attributes.read(directory, os.fstat(directory)), wanted.modified))
                 self._note_unsynced(path)
 
     def sync(self) -> None:
@@ -135,7 +140,7 @@ class Applier:
         if change.kind == frames.PATCH:
             if not stat.S_ISREG(os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode):
                 raise TransferError(f"{change.path[:200]!r} is no regular file in the copy")
-            old = self.index.entries.get(change.path)
+            old = self.index.entries.get(change.path) if self._reads_back else None
             self._file = _File(os.open(name, _FILE, dir_fd=parent), change, unpacked(old.blocks) if old else {})
             return
         self._touch_parent()
@@ -154,11 +159,12 @@ class Applier:
             write_at(file.descriptor, data, offset)
         else:
             _write_sparsely(file.descriptor, data, offset)
-        # Zeros at the end of a file may not have been written.
-        stored = self.index.hashes_of(read_at(file.descriptor, len(data), offset).ljust(len(data), b"\0"))
-        hashes, first = file.hashes.setdefault(offset // CHUNK, []), offset % CHUNK // BLOCK
-        hashes += [0] * (first - len(hashes))
-        hashes[first : first + len(stored)] = stored
+        if self._reads_back:
+            # Zeros at the end of a file may not have been written.
+            stored = self.index.hashes_of(read_at(file.descriptor, len(data), offset).ljust(len(data), b"\0"))
+            hashes, first = file.hashes.setdefault(offset // CHUNK, []), offset % CHUNK // BLOCK
+            hashes += [0] * (first - len(hashes))
+            hashes[first : first + len(stored)] = stored
         file.unflushed += len(data)
         if file.unflushed >= _WRITEBACK_EVERY:
             file.unflushed = 0
@@ -172,7 +178,9 @@ class Applier:
             count = -(-wanted.number // BLOCK)
             file.hashes = {at: some[: max(0, count - at * BLOCKS_IN_CHUNK)] for at, some in file.hashes.items()}
         attributes.write(descriptor, wanted, modified)
-        self.index.put(path, Entry(attributes.read(descriptor, os.fstat(descriptor)), modified, packed(file.hashes)))
+        if self._reads_back:
+            stored = attributes.read(descriptor, os.fstat(descriptor))
+            self.index.put(path, Entry(stored, modified, packed(file.hashes)))
         self._note_unsynced(path)
         self._file = None
         os.close(descriptor)
@@ -190,9 +198,11 @@ class Applier:
         self._unsynced = None
         if wanted.mode == attributes.HARD_LINK:
             self._link(os.fsdecode(wanted.target), path)
-            self.index.put(path, Entry(change.data, 0))
+            entry = Entry(change.data, 0)
         else:
-            self.index.put(path, Entry(self._make_special(path, wanted, change.number), change.number))
+            entry = Entry(self._make_special(path, wanted, change.number), change.number)
+        if self._reads_back:
+            self.index.put(path, entry)
 
     def _make_directory(self, parent: int, name: str) -> None:
         with suppress(FileNotFoundError):
@@ -230,7 +240,8 @@ class Applier:
             os.close(pinned)
 
     def _remove(self, path: str) -> None:
-        self.index.remove(path)
+        if self._reads_back:
+            self.index.remove(path)
         try:
             parent, name = self._place(path)
         except OSError as error:

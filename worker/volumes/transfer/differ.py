@@ -66,23 +66,23 @@ class Differ:
                 system.sync_file_system(root)
                 self._trusted_before = began - _MARGIN_NS
             selected = self.tracker.select(root) if self.tracker is not None else None
-            missing = set(entries) if selected is None else {path for path in selected if path in entries}
+            # For many paths, a dict takes half the memory of a set.
+            unseen = dict.fromkeys(entries if selected is None else (path for path in selected if path in entries))
             for path, parent, name, status in tree.walk(root) if self.tracker is None else self.tracker.walk(root):
                 self.seen_files += 1
-                old = entries.get(path)
                 is_linked = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
                 if is_linked and (first := first_paths.get((status.st_dev, status.st_ino))):
                     link = Entry(attributes.hard_link(first), 0)
-                    if old != link or first in made:
+                    if entries.get(path) != link or first in made:
                         self.index.put(path, link)
                         yield Change(frames.PUT, path, 0, link.attributes)
-                elif old is not None and old.stamp == _stamp(status):
+                elif entries.stamp(path) == _stamp(status):
                     self.seen_bytes += status.st_blocks * 512
                 elif (pinned := _pin(parent, name, status)) is None:
                     continue
                 else:
                     try:
-                        yield from self._compare(path, *pinned, old, made)
+                        yield from self._compare(path, *pinned, entries.get(path), made)
                     except OSError as error:
                         tree.raise_if_unreadable(error, path, self._offset)
                         raise
@@ -90,7 +90,8 @@ class Differ:
                         os.close(pinned[0])
                 if is_linked:
                     first_paths.setdefault((status.st_dev, status.st_ino), path)
-                missing.discard(path)
+                unseen.pop(path, None)
+        missing = set(unseen)
         if self.tracker is not None:
             missing |= self.tracker.forget(missing)
         for path in sorted(missing, reverse=True):

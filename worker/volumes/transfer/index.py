@@ -8,6 +8,7 @@ import os
 import secrets
 import struct
 from array import array
+from collections.abc import Iterator, MutableMapping
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
@@ -20,6 +21,9 @@ ZEROS = bytes(BLOCK)
 # A chunk's number, and the length of its hashes in bytes.
 _RECORD = struct.Struct("<QH")
 _DIGESTS = (1 << 128) - 1
+# An entry's stamp, its mtime in seconds and nanoseconds, and the length of its attributes.
+_HEAD = struct.Struct("<qqII")
+_SECOND = 1_000_000_000
 
 # Number of a chunk → the hashes of its blocks.
 Hashes = dict[int, list[int]]
@@ -34,12 +38,51 @@ class Entry(NamedTuple):
     stamp: int = 0
 
 
+class Entries(MutableMapping[str, Entry]):
+    """Entries by path. Each is stored as one bytes object, which takes a third of the memory of an Entry."""
+
+    def __init__(self) -> None:
+        self._packed: dict[str, bytes] = {}
+
+    def __getitem__(self, path: str) -> Entry:
+        data = self._packed[path]
+        stamp, seconds, nanoseconds, length = _HEAD.unpack_from(data)
+        end = _HEAD.size + length
+        return Entry(data[_HEAD.size : end], seconds * _SECOND + nanoseconds, data[end:], stamp)
+
+    def __setitem__(self, path: str, entry: Entry) -> None:
+        head = _HEAD.pack(entry.stamp, *divmod(entry.modified, _SECOND), len(entry.attributes))
+        self._packed[path] = head + entry.attributes + entry.blocks
+
+    def __delitem__(self, path: str) -> None:
+        del self._packed[path]
+
+    def __contains__(self, path: object) -> bool:
+        return path in self._packed
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._packed)
+
+    def __len__(self) -> int:
+        return len(self._packed)
+
+    def stamp(self, path: str) -> int:
+        """The stamp of a path, or 0 if it has no entry. This is all that a pass needs of an unchanged file."""
+        return _HEAD.unpack_from(data)[0] if (data := self._packed.get(path)) else 0
+
+    def copy(self) -> "Entries":
+        """Return an independent copy."""
+        other = Entries()
+        other._packed = self._packed.copy()
+        return other
+
+
 class Index:
     """Entries by path. `digest` covers paths, attributes and contents, but not times, which file systems round."""
 
     def __init__(self, seed: int | None = None) -> None:
         self.seed = secrets.randbits(63) if seed is None else seed
-        self.entries: dict[str, Entry] = {}
+        self.entries = Entries()
         self.digest = 0
         self._of_zeros = xxh3_64_intdigest(ZEROS, self.seed)
 
@@ -51,8 +94,8 @@ class Index:
 
     def remove(self, path: str) -> None:
         """Remove an entry, if it exists."""
-        if (old := self.entries.pop(path, None)) is not None:
-            self.digest = (self.digest - self._digest_of(path, old)) & _DIGESTS
+        if path in self.entries:
+            self.digest = (self.digest - self._digest_of(path, self.entries.pop(path))) & _DIGESTS
 
     def hashes_of(self, data: bytes) -> list[int]:
         """Return the hash of each block of `data`. The last block may be short."""

@@ -1,8 +1,7 @@
 """Mirrors a volume into a local directory, the snapshot. Blocks.
 
 If the file system has reflinks (XFS, btrfs), a changed file is cloned, which reads nothing and shares its disk space.
-Otherwise the file is read, and the blocks that differ are written. A snapshot is never synced, because it does not
-outlive its process.
+Otherwise the file is read, and the blocks that differ are written. A snapshot does not outlive its worker.
 """
 
 import errno
@@ -26,6 +25,8 @@ from flota.worker.volumes.transfer.tracker import Tracker
 _FICLONE = 0x40049409
 _NO_REFLINK = (errno.EOPNOTSUPP, errno.EXDEV, errno.EINVAL, errno.ENOTTY)
 _PROBE_BYTES = 4096
+# The file beside a snapshot in which its helper leaves the index. No volume has this name.
+INDEX = ".index"
 
 
 def clone_file(source: int, target: int) -> bool:
@@ -74,14 +75,19 @@ class _CloningDiffer(Differ):
 
 
 class Mirror:
-    """Mirrors `source` into a new or empty `snapshot`. After a TransferError or OSError the mirror is unusable."""
+    """Mirrors `source` into `snapshot`, which is new or empty, or has the `index` of an earlier Mirror.
 
-    def __init__(self, source: Path, snapshot: Path, what: str = "the local snapshot") -> None:
+    After a TransferError or OSError the mirror is unusable.
+    """
+
+    def __init__(
+        self, source: Path, snapshot: Path, what: str = "the local snapshot", index: Index | None = None
+    ) -> None:
         snapshot.mkdir(0o700, parents=True, exist_ok=True)
         self.clones = has_reflinks(snapshot) and source.stat().st_dev == snapshot.stat().st_dev
         self._source = source
-        self._applier = Applier(snapshot, Index())
-        index = Index(self._applier.index.seed)
+        self.index = index = index or Index()
+        self._applier = Applier(snapshot, index, reads_back=False)
         self._differ = _CloningDiffer(source, index, self._applier) if self.clones else Differ(source, index)
         self._meter = space.Meter(snapshot, what)
 
@@ -93,7 +99,7 @@ class Mirror:
     @property
     def files(self) -> int:
         """The number of paths in the snapshot."""
-        return len(self._differ.index.entries)
+        return len(self.index.entries)
 
     @property
     def is_tracking(self) -> bool:
@@ -121,7 +127,7 @@ class Mirror:
         if settle and self._differ.tracker is not None:
             # Revisit large files now: after this sync their ctimes are trusted, so they need not be read during the
             # freeze.
-            entries = self._differ.index.entries.items()
+            entries = self.index.entries.items()
             self._differ.tracker.revisit_paths(path for path, entry in entries if _is_large_and_untrusted(entry))
         for change in self._differ.changes(settle):
             self._meter.charge(change)

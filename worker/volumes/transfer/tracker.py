@@ -9,12 +9,64 @@ The first pass visits all paths. So does a pass after events were lost, and ever
 """
 
 import os
+import sqlite3
 import stat
 from collections.abc import Iterable, Iterator
 
 from flota.worker.volumes.transfer import tree
 from flota.worker.volumes.transfer.fanotify import Changes, Watch
 from flota.worker.volumes.transfer.tree import ROOT, Visit
+
+# SQLite's integers are signed. Only files of other file systems have larger inode numbers.
+_INODE_BITS = (1 << 63) - 1
+
+
+class _Inodes:
+    """The inode of each path, and the paths of each inode. SQLite needs a sixth of the memory that dicts would."""
+
+    def __init__(self) -> None:
+        self._table = sqlite3.connect(":memory:")
+        self._table.executescript(
+            "PRAGMA journal_mode = OFF;"
+            "CREATE TABLE entries (directory, name, inode, PRIMARY KEY (directory, name)) WITHOUT ROWID;"
+            "CREATE INDEX by_inode ON entries (inode);"
+        )
+        # The table has numbers in place of the directories' paths.
+        self._numbers: dict[str, int] = {}
+        self._directories: list[str] = []
+
+    def close(self) -> None:
+        self._table.close()
+
+    def put(self, path: str, inode: int) -> None:
+        directory, name = _split(path)
+        if (number := self._numbers.setdefault(directory, len(self._directories))) == len(self._directories):
+            self._directories.append(directory)
+        self._table.execute("REPLACE INTO entries VALUES (?, ?, ?)", (number, os.fsencode(name), inode & _INODE_BITS))
+
+    def remove(self, path: str) -> None:
+        self._table.execute("DELETE FROM entries WHERE directory = ? AND name = ?", self._key(path))
+
+    def get(self, path: str) -> int | None:
+        rows = self._table.execute("SELECT inode FROM entries WHERE directory = ? AND name = ?", self._key(path))
+        return next((inode for (inode,) in rows), None)
+
+    def paths(self, inode: int) -> list[str]:
+        rows = self._table.execute("SELECT directory, name FROM entries WHERE inode = ?", (inode & _INODE_BITS,))
+        return [_join(self._directories[number], os.fsdecode(name)) for number, name in rows]
+
+    def below(self, top: str) -> Iterator[str]:
+        directories = [top]
+        while directories:
+            if (number := self._numbers.get(directory := directories.pop())) is not None:
+                rows = self._table.execute("SELECT name FROM entries WHERE directory = ?", (number,))
+                paths = [_join(directory, os.fsdecode(name)) for (name,) in rows]
+                yield from paths
+                directories += paths
+
+    def _key(self, path: str) -> tuple[int | None, bytes]:
+        directory, name = _split(path)
+        return self._numbers.get(directory), os.fsencode(name)
 
 
 class Tracker:
@@ -23,19 +75,18 @@ class Tracker:
     def __init__(self, root: int) -> None:
         self._device = os.fstat(root).st_dev
         self._watch = Watch(root)
-        # Directory path → entry name → inode number.
-        self._entries: dict[str, dict[str, int]] = {}
-        self._paths: dict[int, list[str]] = {}
+        self._inodes = _Inodes()
         self._has_mounts = False
         self._pending: set[int] = set()
         # The names that the current pass visits in each directory. None means all paths.
         self._selection: dict[str, set[str]] | None = None
-        # The directories that the current pass found to be replaced by files.
+        # The paths that the current pass found to be files. They may have replaced directories.
         self._replaced: list[str] = []
 
     def close(self) -> None:
         """Stop watching."""
         self._watch.close()
+        self._inodes.close()
 
     def revisit(self, inodes: Iterable[int]) -> None:
         """Select these inodes in the next pass."""
@@ -43,15 +94,16 @@ class Tracker:
 
     def revisit_paths(self, paths: Iterable[str]) -> None:
         """Select these paths in the next pass."""
-        self._pending.update(inode for path in paths if (inode := self._inode(path)) is not None)
+        self._pending.update(inode for path in paths if (inode := self._inodes.get(path)) is not None)
 
     def select(self, root: int) -> set[str] | None:
         """Return the paths that this pass must visit, or remove if they are gone. None means all paths."""
         changes, pending, self._pending = self._watch.take(), self._pending, set()
         status = os.fstat(root)
-        has_same_root = status.st_dev == self._device and self._paths.get(status.st_ino) == [ROOT]
+        has_same_root = status.st_dev == self._device and self._inodes.get(ROOT) == status.st_ino
         if changes is None or not has_same_root or self._has_mounts:
-            self._entries, self._paths, self._selection = {}, {}, None
+            self._inodes.close()
+            self._inodes, self._selection = _Inodes(), None
             return None
         changes.inodes |= pending
         selected = self._affected(root, changes)
@@ -73,17 +125,15 @@ class Tracker:
         """
         replaced, self._replaced = self._replaced, []
         missing = set(missing)
-        below = {path for top in (*missing, *replaced) for path in self._known_below(top)}
+        below = {path for top in (*missing, *replaced) for path in self._inodes.below(top)}
         for path in missing | below:
             self._unlink(path)
-        for path in (*missing, *below, *replaced):
-            self._entries.pop(path, None)
         return below
 
     def _affected(self, root: int, changes: Changes) -> set[str]:
-        tops = {_join(parent, name) for inode, name in changes.entries for parent in self._paths.get(inode, ())}
-        selected = tops | {path for top in tops for path in self._known_below(top)}
-        inodes = changes.inodes | {inode for path in selected if (inode := self._inode(path)) is not None}
+        tops = {_join(parent, name) for inode, name in changes.entries for parent in self._inodes.paths(inode)}
+        selected = tops | {path for top in tops for path in self._inodes.below(top)}
+        inodes = changes.inodes | {inode for path in selected if (inode := self._inodes.get(path)) is not None}
         leading = _by_directory(tops)
 
         def names_in(directory: str) -> set[str] | None:
@@ -92,47 +142,25 @@ class Tracker:
         for path, _, _, status in tree.walk(root, names_in):
             selected.add(path)
             inodes.add(status.st_ino)
-        return selected | {path for inode in inodes for path in self._paths.get(inode, ())}
+        return selected | {path for inode in inodes for path in self._inodes.paths(inode)}
 
     def _record(self, path: str, status: os.stat_result) -> None:
         if status.st_dev != self._device:
             self._has_mounts = True
-        if stat.S_ISDIR(status.st_mode):
-            self._entries.setdefault(path, {})
-        elif path in self._entries:
-            self._replaced.append(path)
-        if path == ROOT:
-            self._paths[status.st_ino] = [ROOT]
-            return
-        directory, name = _split(path)
-        if (known := self._entries[directory].get(name)) != status.st_ino:
-            if known is not None:
-                self._unlink(path)
-            self._entries[directory][name] = status.st_ino
-            self._paths.setdefault(status.st_ino, []).append(path)
+        # A pass over all paths begins with none known.
+        if self._selection is not None:
+            if not stat.S_ISDIR(status.st_mode):
+                self._replaced.append(path)
+            if self._inodes.get(path) == status.st_ino:
+                return
+            self._unlink(path)
+        self._inodes.put(path, status.st_ino)
 
     def _unlink(self, path: str) -> None:
-        directory, name = _split(path)
-        if (inode := self._entries.get(directory, {}).pop(name, None)) is None:
-            return
-        self._paths[inode].remove(path)
-        if self._paths[inode]:
+        if (inode := self._inodes.get(path)) is not None:
+            self._inodes.remove(path)
             # Revisit the inode, because its other names may be recorded as hard links to the removed path.
             self._pending.add(inode)
-        else:
-            del self._paths[inode]
-
-    def _inode(self, path: str) -> int | None:
-        directory, name = _split(path)
-        return self._entries.get(directory, {}).get(name)
-
-    def _known_below(self, top: str) -> Iterator[str]:
-        directories = [top]
-        while directories:
-            directory = directories.pop()
-            paths = [_join(directory, name) for name in self._entries.get(directory, ())]
-            yield from paths
-            directories += paths
 
 
 def _split(path: str) -> tuple[str, str]:

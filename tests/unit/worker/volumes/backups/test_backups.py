@@ -79,7 +79,7 @@ async def test_holes_need_space_only_if_restic_fills_them(tmp_path: Path, restor
         file.write(b"x" * (1 << 20))
         file.truncate(1 << 40)
     (tmp_path / "link").hardlink_to(tmp_path / "map")
-    size, holes = restored.measure(tmp_path)
+    size, holes, _ = restored.measure(tmp_path)
     assert size == 1 << 40
     snapshot = BackupSnapshot(size_bytes=size, hole_bytes=holes)
     needed = await restored.needed_bytes(SimpleNamespace(restores_holes=answer), snapshot)
