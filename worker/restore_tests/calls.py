@@ -15,6 +15,7 @@ import structlog
 from flota.base.background import in_thread, to_the_end
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.upkeep import find_damage
 from flota.overlay import OverlayError
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.backups_pb2 import RestoreSnapshotRequest, RunTestMessage, RunTestRequest
@@ -105,7 +106,7 @@ class RestoreTestServicer:
             try:
                 data[backup.name] = await restored.download(repository, backup.snapshot, place)
             except ResticError as error:
-                if not (damage := await repository.damage()):
+                if not (damage := await find_damage(repository)):
                     raise
                 last.damage[backup.name] = damage
                 raise ContainerError(f"the backup of volume {backup.name} cannot be restored: {error}") from None

@@ -123,7 +123,8 @@ def fetch(url: str, file: Path | None, id: str, form: str | None, quiet: bool, f
 async def _fetch(
     access: BackupRepository, id: str, file: Path | None, form: str | None, quiet: bool, filters: Filters
 ) -> None:
-    from flota.integrations.restic.repository import Repository, choose
+    from flota.integrations.restic.repository import Repository
+    from flota.integrations.restic.snapshots import choose
     from flota.specs.volumes.backup_states import without_former
 
     repository = Repository(access)
@@ -148,7 +149,7 @@ def contents(url: str, form: str | None, filters: Filters, quiet: bool, **files:
 
     from flota.cli.recovery.target_contents import read_contents
     from flota.integrations.restic.access import ResticError
-    from flota.integrations.restic.repository import unreadable_text
+    from flota.integrations.restic.snapshots import unreadable_text
 
     try:
         found = asyncio.run(read_contents(access_of(url, **files)))

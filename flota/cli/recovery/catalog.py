@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from flota.integrations.restic.repository import in_order
+from flota.integrations.restic.snapshots import in_order
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.objects_pb2 import Node
 from flota.v1.recovery_pb2 import LostVolume

@@ -29,7 +29,7 @@ from flota.cli.recovery.target_contents import (
 from flota.cli.volumes.backups import described
 from flota.client.formatting import seconds_of, since
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import choose, in_order, unreadable_text
+from flota.integrations.restic.snapshots import choose, in_order, unreadable_text
 from flota.model.command_lines import shell_words
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import Backup, read_backup

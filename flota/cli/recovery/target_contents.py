@@ -11,7 +11,8 @@ from flota.cli.output.sizes import listed_size
 from flota.cli.recovery.catalog import Catalog
 from flota.integrations.restic.access import ResticError, parse_url
 from flota.integrations.restic.listing import volume_names
-from flota.integrations.restic.repository import Repository, unreadable_text
+from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.snapshots import unreadable_text
 from flota.model.image_references import ImageReference
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot, UnreadableBackup
 

@@ -113,7 +113,7 @@ async def create(session: Session, request: BackUpRequest, form: str | None) -> 
 def warn_of_unreadable(listing: ListBackupsResponse, prefix: str = "") -> None:
     """Name the backups that a list lacks."""
     if listing.unreadable:
-        from flota.integrations.restic.repository import unreadable_text
+        from flota.integrations.restic.snapshots import unreadable_text
 
         echo(f"flota: warning: {prefix}{unreadable_text(listing.unreadable)}", err=True)
 

@@ -3,10 +3,11 @@
 import asyncio
 import copy
 import hashlib
+from contextlib import ExitStack
 from pathlib import Path
 
-from flota.integrations.restic.access import ResticError, parse_url
-from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.access import ResticError, memory_file, parse_url
+from flota.integrations.restic.repository import OPEN_TIMEOUT, Repository, parsed
 from flota.v1.backups_pb2 import BackupRepository, ChangeKeysRequest, ChangeKeysResponse
 
 _LISTING_TIMEOUT = 60.0
@@ -43,10 +44,10 @@ async def _change(access: BackupRepository, request: ChangeKeysRequest) -> tuple
         if id is None and (id := await _id(old)):
             lacked_key = True
             if request.step != ChangeKeysRequest.STEP_INSPECT:
-                await old.add_key(access.password)
+                await _add_key(old, access.password)
         # Several keys can have the same password.
-        while id and request.step == ChangeKeysRequest.STEP_REPLACE and (key := await old.key_id()):
-            await new.remove_key(key)
+        while id and request.step == ChangeKeysRequest.STEP_REPLACE and (key := await _key_id(old)):
+            await _remove_key(new, key)
     return id or "", lacked_key
 
 
@@ -73,3 +74,27 @@ async def _storage(url: str) -> str:
         return await asyncio.wait_for(asyncio.to_thread(digest), _LISTING_TIMEOUT)
     except TimeoutError:
         raise ResticError(f"the directory {url} does not answer") from None
+
+
+async def _key_id(repository: Repository) -> str:
+    """Return the id of the key that the password opens; empty if it opens none."""
+    try:
+        return next(str(key["id"]) for key in parsed(await repository.read("key", "list", "--json")) if key["current"])
+    except ResticError as error:
+        if error.report.is_wrong_password:
+            return ""
+        raise
+
+
+async def _add_key(repository: Repository, password: bytes) -> None:
+    """Let `password` open the repository, too."""
+    await repository.unlock()
+    with ExitStack() as stack:
+        await repository.run(["key", "add", "--new-password-file", memory_file(stack, password)], OPEN_TIMEOUT)
+
+
+async def _remove_key(repository: Repository, id: str) -> None:
+    """Remove another password's key. restic refuses to remove the key that it has opened the repository with."""
+    await repository.check_deletable("locks")
+    await repository.unlock()
+    await repository.run(["key", "remove", id], OPEN_TIMEOUT)

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from flota.integrations.restic.repository import unreadable_text
+from flota.integrations.restic.snapshots import unreadable_text
 from flota.manager.homes.placement.homes import awaited_copies
 from flota.manager.homes.placement.lost_volumes import of_copies
 from flota.manager.problems.model import (

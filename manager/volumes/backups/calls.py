@@ -8,7 +8,7 @@ from typing import Any
 
 from google.protobuf.empty_pb2 import Empty
 
-from flota.integrations.restic.repository import choose
+from flota.integrations.restic.snapshots import choose
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
 from flota.manager.eligibility.eligibility import next_task
 from flota.manager.homes.placement import home_writes, homes

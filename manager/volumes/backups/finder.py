@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.outcome import Outcome
-from flota.integrations.restic.repository import choose, unreadable_text
+from flota.integrations.restic.snapshots import choose, unreadable_text
 from flota.manager.homes.placement import homes
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import lineages

@@ -11,8 +11,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing
 
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import Repository, add_error, noted
+from flota.integrations.restic.preparation import prepare
+from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.streams import save_stream
+from flota.integrations.restic.upkeep import add_error, check_data, expire, noted
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
@@ -69,7 +71,7 @@ class ImageBackups:
             for image_id in found:
                 try:
                     if image_id not in saved:
-                        await repository.prepare({}, request.lost_hosts)
+                        await prepare(repository, {}, request.lost_hosts)
                         saved[image_id] = await self._upload(repository, holders, image_id, made.snapshot)
                     made.snapshot.images.add(reference=reference, snapshot_id=saved[image_id])
                 except FlotaError as error:
@@ -124,7 +126,7 @@ class ImageBackups:
                 return
             if request.check and not made.check_postponed:
                 was_intact, made.fully_checked = made.fully_checked, False
-                await repository.check(made, request.full_check)
+                await check_data(repository, made, request.full_check)
                 made.fully_checked &= was_intact
             backups = await Repository(request.repository).snapshots()
             # A repository that has vanished has an empty list.
@@ -132,7 +134,7 @@ class ImageBackups:
                 return
             used = {image.snapshot_id for backup in backups for image in backup.images}
             own = (one.id for one in stored.snapshots if one.cluster_id == request.cluster_id)
-            await repository.expire([id for id in own if id[:_ID_LENGTH] not in used], made)
+            await expire(repository, [id for id in own if id[:_ID_LENGTH] not in used], made)
 
 
 def _local_images(holders: ImageHolders, reference: str) -> list[str]:

@@ -17,7 +17,10 @@ from weakref import WeakValueDictionary
 import structlog
 
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import Repository, unreadable_text
+from flota.integrations.restic.preparation import prepare
+from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.snapshots import unreadable_text
+from flota.integrations.restic.upkeep import tend
 from flota.manager.clock import Clock, timestamp
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import lineages
@@ -285,7 +288,7 @@ class BackupJobs:
 
     async def _save_swarm(self, request: SaveVolumeRequest, history: VolumeHistory) -> BackUpResponse:
         repository, own = Repository(request.repository), self.store.nodes.get(self.own_node_id)
-        made = BackUpResponse(repository_id=await repository.prepare(request.expected.ids, request.lost_hosts))
+        made = BackUpResponse(repository_id=await prepare(repository, request.expected.ids, request.lost_hosts))
         snapshot = made.snapshot
         snapshot.time.CopyFrom(timestamp(self.clock.now()))
         # A counter orders the backups if the clock is set back. It starts from the time, because a swarm that was
@@ -309,8 +312,16 @@ class BackupJobs:
                 await self._images.save(request, made)
             await repository.save(file.fileno(), snapshot, request.scheduled_by)
         is_later = partial(swarm_history.lacks, history)
-        await repository.tend(
-            request.plan, made, request.scheduled_by, request.check, request.full_check, (), is_later, is_of_former
+        await tend(
+            repository,
+            request.plan,
+            made,
+            request.scheduled_by,
+            request.check,
+            request.full_check,
+            (),
+            is_later,
+            is_of_former,
         )
         if self._images is not None:
             await self._images.tend(request, made)

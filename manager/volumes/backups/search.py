@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from flota.base.background import cancel
-from flota.integrations.restic.repository import unreadable_text
+from flota.integrations.restic.snapshots import unreadable_text
 from flota.manager.clock import Clock
 from flota.manager.eligibility.eligibility import why_excluded
 from flota.manager.homes.placement import homes

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.streams import fetch_stream
 from flota.manager.dispatcher.images.holders import ImageHolders
@@ -44,7 +45,7 @@ async def test_an_image_is_uploaded_once_and_stays_in_backups_after_its_node_los
         ImageBackups(swarm.store, node, lambda: holders),
     )
     backups, stored = Repository(request.repository), Repository(BackupRepository(**access, images=True))
-    await backups.prepare({})
+    await prepare(backups, {})
 
     async def back_up():
         made = BackUpResponse(snapshot={"cluster_id": "ours"})

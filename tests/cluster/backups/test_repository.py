@@ -11,7 +11,9 @@ import pytest
 
 from flota.integrations.restic import repository as module
 from flota.integrations.restic.access import ResticError
+from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.upkeep import tend
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
 from flota.v1.specs_pb2 import BackupPlan
 from tests.cluster.waiting import wait_until
@@ -25,7 +27,7 @@ async def repository(tmp_path: Path) -> Repository:
         (tmp_path / name).mkdir()
     (tmp_path / "data/file").write_text("content")
     repository = Repository(BackupRepository(url=str(tmp_path / "target"), volume="db", password=b"secret"))
-    await repository.prepare({})
+    await prepare(repository, {})
     return repository
 
 
@@ -39,7 +41,7 @@ async def test_retention_removes_only_old_backups_of_the_same_swarm_plan_and_ori
     unrelated = [await save(plan=""), await save(origin="earlier"), *[await save(swarm="other") for _ in range(3)]]
     _oldest, *newest = [await save() for _ in range(3)]
     made = BackUpResponse(snapshot=newest[-1])
-    await repository.tend(BackupPlan(keep_last=2), made, "db", check=True, full_check=True)
+    await tend(repository, BackupPlan(keep_last=2), made, "db", check=True, full_check=True)
     assert (made.error, made.fully_checked) == ("", True)
     left = await repository.snapshots()
     assert [one.id[:8] for one in left] == [one.id[:8] for one in (*unrelated, *newest)]
@@ -50,8 +52,8 @@ async def test_retention_keeps_a_protected_backup(repository, tmp_path):
     for _ in range(3):
         await repository.save(tmp_path / "data", snapshot, "db")
     tested, _, newest = await repository.snapshots()
-    await repository.tend(
-        BackupPlan(keep_last=1), BackUpResponse(snapshot=snapshot), "db", False, protected=[tested.id]
+    await tend(
+        repository, BackupPlan(keep_last=1), BackUpResponse(snapshot=snapshot), "db", False, protected=[tested.id]
     )
     assert await repository.snapshots() == [tested, newest]
 
@@ -64,7 +66,7 @@ async def test_retention_removes_nothing_from_a_damaged_repository(repository, t
     for index in stored.glob("index/*"):
         index.unlink()
     made = BackUpResponse(snapshot=snapshot)
-    await repository.tend(BackupPlan(keep_last=1), made, "db", check=True, full_check=True)
+    await tend(repository, BackupPlan(keep_last=1), made, "db", check=True, full_check=True)
     assert "the check of its repository failed" in made.error
     assert not made.fully_checked
     assert len(list(stored.glob("snapshots/*"))) == 2
@@ -87,7 +89,7 @@ async def test_a_backup_that_lacks_files_is_removed(repository, tmp_path, monkey
 async def test_restic_itself_creates_a_repository_in_a_directory(tmp_path):
     # cheap_keys.py leaves an existing directory to restic.
     (tmp_path / "swarm").mkdir()
-    assert await Repository(BackupRepository(url=str(tmp_path), password=b"secret")).prepare({})
+    assert await prepare(Repository(BackupRepository(url=str(tmp_path), password=b"secret")), {})
     [key] = tmp_path.glob("swarm/keys/*")
     assert "created" in json.loads(key.read_text())
 
@@ -95,7 +97,7 @@ async def test_restic_itself_creates_a_repository_in_a_directory(tmp_path):
 async def test_a_missing_target_directory_is_not_created(tmp_path):
     share = tmp_path / "share"
     with pytest.raises(ResticError, match="is missing or does not answer"):
-        await Repository(BackupRepository(url=str(share), volume="db", password=b"secret")).prepare({})
+        await prepare(Repository(BackupRepository(url=str(share), volume="db", password=b"secret")), {})
     assert not share.exists()
 
 
@@ -106,12 +108,12 @@ async def test_nothing_is_written_to_storage_that_is_not_mounted_or_was_swapped(
     target.mkdir()
     for one, expected in ((repository, known), (repository, {"db": ""}), (other, known)):
         with pytest.raises(ResticError, match="missing from"):
-            await one.prepare(expected)
+            await prepare(one, expected)
     assert not list(target.iterdir())
-    swapped = {"db": await repository.prepare({})}
+    swapped = {"db": await prepare(repository, {})}
     with pytest.raises(ResticError, match="has another repository"):
-        await repository.prepare(known)
-    assert await other.prepare(swapped)
+        await prepare(repository, known)
+    assert await prepare(other, swapped)
 
 
 def leave_lock(stored: Path, hostname: str) -> None:
@@ -127,12 +129,12 @@ async def test_the_lock_of_a_lost_node_is_removed_when_it_is_no_longer_renewed(r
     stored = tmp_path / "target/volumes/db"
     for host in ("lost", "lost-later"):
         leave_lock(stored, host)
-        await repository.prepare({}, [host])
+        await prepare(repository, {}, [host])
         with monkeypatch.context() as later:
             later.setattr(module, "_LOCK_TIMEOUT", timedelta(0))
-            await repository.prepare({}, ["another"])
+            await prepare(repository, {}, ["another"])
             assert list(stored.glob("locks/*"))
-            await repository.prepare({}, [host])
+            await prepare(repository, {}, [host])
         assert not list(stored.glob("locks/*"))
 
 
@@ -148,7 +150,7 @@ async def test_the_lock_of_a_node_that_has_returned_or_was_removed_is_removed_to
 async def test_a_backup_of_the_swarm_stops_at_the_reserve_and_removes_its_data(tmp_path, monkeypatch):
     packs = "**/data/??/" + "?" * 64
     repository = Repository(BackupRepository(url=str(tmp_path), password=b"secret"))
-    await repository.prepare({})
+    await prepare(repository, {})
     # The disk has space for one pack file. The stream never ends, so only the reserve can stop the backup.
     monkeypatch.setattr(module, "beyond_reserve", lambda place: (0 if any(tmp_path.glob(packs)) else 1 << 20, 1000))
     with open("/dev/urandom", "rb") as endless, pytest.raises(ResticError, match="reserved for tasks"):  # noqa: ASYNC230

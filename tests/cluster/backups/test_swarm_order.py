@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.integrations.restic.repository import Repository, choose
+from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.snapshots import choose
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.v1.backups_pb2 import BackupRepository, BackupStatus, SaveVolumeRequest
 from flota.v1.types_pb2 import VolumeHistory

@@ -18,7 +18,9 @@ from flota.cli.recovery.backup_selection import choose_sources
 from flota.cli.recovery.target_contents import catalog_of, read_contents, repository
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
-from flota.integrations.restic.repository import choose
+from flota.integrations.restic.preparation import prepare
+from flota.integrations.restic.snapshots import choose
+from flota.integrations.restic.upkeep import tend
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot, SaveVolumeRequest
 from flota.v1.recovery_pb2 import Recovery
@@ -68,7 +70,7 @@ async def save_volume(access, scratch, day):
     (data := scratch / "data").mkdir(exist_ok=True)
     (data / "rows").write_text(day)
     made, volume = BackUpResponse(snapshot={"cluster_id": "ours"}), repository(access, "db")
-    await volume.prepare({})
+    await prepare(volume, {})
     await volume.save(data, made.snapshot, "db")
     return made
 
@@ -102,14 +104,14 @@ class Run:
         made = await save_volume(access, self.scratch, "thu")
         expired = {("volumes/db", self.ids[day]["volumes/db"]) for day in ("mon", "tue")}
         self.good = (self.good - expired) | {("volumes/db", made.snapshot.id[:8])}
-        await repository(access, "db").tend(KEEP_TWO, made, "db", check=True, full_check=True)
+        await tend(repository(access, "db"), KEEP_TWO, made, "db", check=True, full_check=True)
         self._check_report(made, expired)
 
     async def retention(self, access):
         """Expire a backup of the swarm, and its image."""
         made = BackUpResponse(snapshot={"cluster_id": "ours", "id": self.ids["wed"]["swarm"]})
         swarm, image = (("swarm", self.ids["mon"]["swarm"]), ("images", self.ids["mon"]["images"]))
-        await repository(access).tend(KEEP_TWO, made, "swarm", check=False)
+        await tend(repository(access), KEEP_TWO, made, "swarm", check=False)
         await ImageBackups(None, None, None).tend(SaveVolumeRequest(repository=access, cluster_id="ours"), made)
         if swarm not in self.existing():
             self.good -= {swarm, image}

@@ -15,8 +15,10 @@ from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.creation import turn_to_create
 from flota.integrations.restic.outcome import Outcome
-from flota.integrations.restic.repository import choose
+from flota.integrations.restic.preparation import prepare
+from flota.integrations.restic.snapshots import choose
 from flota.integrations.restic.target_files import TargetFiles
+from flota.integrations.restic.upkeep import find_damage, tend
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
@@ -64,7 +66,7 @@ def back_up(tmp_path):
     async def back_up(into, size=10, **fields):
         (data := tmp_path / "data").mkdir(exist_ok=True)
         (data / "rows").write_bytes(os.urandom(size))
-        made = BackUpResponse(repository_id=await into.prepare({}), snapshot={"cluster_id": "ours"} | fields)
+        made = BackUpResponse(repository_id=await prepare(into, {}), snapshot={"cluster_id": "ours"} | fields)
         await into.save(data, made.snapshot, "db")
         return made
 
@@ -81,11 +83,11 @@ async def test_an_unreadable_backup_is_named_stops_retention_and_can_be_removed(
         choose(listing.snapshots, "", listing.unreadable)
     assert choose(listing.snapshots, older, listing.unreadable) == listing.snapshots[0]
     made = await back_up(db)
-    await db.tend(KEEP_ONE, made, "db", check=True)
+    await tend(db, KEEP_ONE, made, "db", check=True)
     assert (made.error, made.check_postponed, made.listed.unreadable) == ("", True, listing.unreadable)
     assert len(list(file.parent.iterdir())) == 3
     await db.forget([file.name])
-    await db.tend(KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(db, KEEP_ONE, made, "db", check=True, full_check=True)
     assert (made.error, made.fully_checked, len(await db.snapshots())) == ("", True, 1)
 
 
@@ -119,7 +121,7 @@ async def test_swarms_that_begin_at_once_share_one_repository(kind, request, sto
     # cheap_keys.py leaves an existing directory to restic.
     (stored / "swarm").mkdir()
     access = request.getfixturevalue(kind)
-    ids = await asyncio.gather(*(repository(access).prepare({}) for _ in range(3)))
+    ids = await asyncio.gather(*(prepare(repository(access), {}) for _ in range(3)))
     assert set(ids) == {await repository(access).id()}
     assert (len(list(stored.glob("swarm/keys/*"))), os.listdir(stored)) == (1, ["swarm"])
 
@@ -133,7 +135,7 @@ async def test_the_key_of_an_init_that_takes_no_turn_is_kept(directory, stored, 
         return await names(files, prefix)
 
     monkeypatch.setattr(TargetFiles, "names", init_and_list)
-    assert await repository(directory).prepare({})
+    assert await prepare(repository(directory), {})
 
 
 async def test_the_marker_of_a_lost_swarm_is_removed(directory, stored):
@@ -154,18 +156,18 @@ async def test_the_keys_of_other_inits_are_removed(directory, stored, tmp_path, 
         cheap_keys.create(other := tmp_path / os.urandom(4).hex(), PASSWORD)
         shutil.copytree(other / "keys", own.parent, dirs_exist_ok=True)
         own.rename(tmp_path / "key").rename(own)
-    assert await repository(directory).prepare({}) == made.repository_id
+    assert await prepare(repository(directory), {}) == made.repository_id
     assert own.exists()
 
 
 async def test_a_repository_without_config_is_created_again_only_if_it_has_no_backups(directory, stored, back_up):
-    await repository(directory).prepare({})
+    await prepare(repository(directory), {})
     (stored / "swarm/config").unlink()
     await back_up(repository(directory))
     [key] = stored.glob("swarm/keys/*")
     (stored / "swarm/config").unlink()
     with pytest.raises(ResticError, match="has backups, but no file `config`"):
-        await repository(directory).prepare({})
+        await prepare(repository(directory), {})
     assert key.exists()
 
 
@@ -175,14 +177,14 @@ async def test_an_append_only_bucket_has_good_backups_that_do_not_expire(refused
     await back_up(repository(directory, "db"))
     rules[refused], db = REFUSED, repository(bucket, "db")
     made = await back_up(db)
-    await db.tend(KEEP_ONE, made, "db", check=False)
+    await tend(db, KEEP_ONE, made, "db", check=False)
     assert (made.error, made.warning, made.expiry_refused) == ("", "", True)
     with pytest.raises(ResticError, match=r"refuses deletions|AccessDenied"):
         await db.forget([one.id for one in await db.snapshots()])
-    assert (len(await db.snapshots()), await db.damage()) == (2, "")
+    assert (len(await db.snapshots()), await find_damage(db)) == (2, "")
     rules.clear()
     made = await back_up(db)
-    await db.tend(KEEP_ONE, made, "db", check=False)
+    await tend(db, KEEP_ONE, made, "db", check=False)
     assert (made.HasField("expiry_refused"), made.expiry_refused, len(await db.snapshots())) == (True, False, 1)
 
 
@@ -190,7 +192,7 @@ async def test_an_append_only_bucket_has_good_backups_that_do_not_expire(refused
 async def test_no_exclusive_lock_is_left_in_a_bucket_that_deletes_nothing(directory, stored, bucket, rules, back_up):
     _, made = [await back_up(repository(directory, "db")) for _ in range(2)]
     rules["^DELETE"] = REFUSED
-    await repository(bucket, "db").tend(KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(repository(bucket, "db"), KEEP_ONE, made, "db", check=True, full_check=True)
     assert (made.error, made.fully_checked, made.expiry_refused) == ("", True, True)
     assert not list(stored.glob("volumes/db/locks/*"))
 

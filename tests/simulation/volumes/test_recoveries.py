@@ -18,7 +18,8 @@ import pytest
 from flota.cli.recovery import decisions, evidence, inventory, steps
 from flota.cli.recovery.backup_selection import choose_sources
 from flota.cli.recovery.catalog import Catalog
-from flota.integrations.restic.repository import Repository, choose
+from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.snapshots import choose
 from flota.manager.recovery import state as first_state
 from flota.manager.volumes.backups import in_place, state_digest
 from flota.manager.volumes.backups.series import planned

@@ -11,9 +11,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from flota.base.processes import memory_budgets
-from flota.integrations.restic import program, repository
+from flota.integrations.restic import preparation, program
 from flota.integrations.restic.access import ResticError, check_access, parse_url, restic_settings
-from flota.integrations.restic.repository import Repository, choose
+from flota.integrations.restic.preparation import prepare
+from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.snapshots import choose
 from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
 
 
@@ -145,8 +147,8 @@ async def test_only_commands_with_a_long_timeout_have_a_low_priority() -> None:
 )
 async def test_a_far_sftp_target_gets_more_time_for_a_new_repository(monkeypatch, url, check_seconds, expected):
     made, create = Repository(BackupRepository(url=url)), AsyncMock(return_value="new")
-    monkeypatch.setattr(repository, "time", SimpleNamespace(monotonic=iter([0, check_seconds]).__next__))
+    monkeypatch.setattr(preparation, "time", SimpleNamespace(monotonic=iter([0, check_seconds]).__next__))
     monkeypatch.setattr(made, "id", AsyncMock(return_value=""))
-    monkeypatch.setattr(made, "_create", create)
-    assert await made.prepare({}) == "new"
-    create.assert_called_once_with(expected)
+    monkeypatch.setattr(preparation, "_create", create)
+    assert await prepare(made, {}) == "new"
+    create.assert_called_once_with(made, expected)

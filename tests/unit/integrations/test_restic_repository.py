@@ -13,7 +13,9 @@ from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.keys import change_keys
 from flota.integrations.restic.outcome import Report
+from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.upkeep import find_damage, tend
 from flota.manager.clock import SystemClock
 from flota.manager.volumes.backups import statuses
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupStatus, ChangeKeysRequest
@@ -89,7 +91,7 @@ def repository_at(folder, volume):
 @pytest.fixture
 async def repository(restic, tmp_path):
     repository = repository_at(tmp_path, "data")
-    await repository.prepare({})
+    await prepare(repository, {})
     return repository
 
 
@@ -114,9 +116,9 @@ def back_up(repository, tmp_path):
 )
 async def test_a_target_without_the_earlier_backups_is_refused(restic, repository, tmp_path, volume, expected, words):
     with pytest.raises(ResticError, match=words):
-        await repository_at(tmp_path, volume).prepare(expected)
+        await prepare(repository_at(tmp_path, volume), expected)
     assert list(restic.kept) == ["data"]
-    assert await repository_at(tmp_path, volume).prepare({"data": await repository.id()})
+    assert await prepare(repository_at(tmp_path, volume), {"data": await repository.id()})
 
 
 @pytest.mark.parametrize("failing", ["test", "cat"], ids=["no directory", "unreadable repository"])
@@ -136,7 +138,7 @@ async def test_only_a_nodes_lock_that_is_no_longer_renewed_is_removed(
     await back_up()
     restic.lock = {"hostname": host, "time": (datetime.now(UTC) - timedelta(minutes=minutes)).isoformat()}
     assert await repository.is_in_use() == (minutes == 5)
-    await repository.prepare({}, lost_hosts=["lost"])
+    await prepare(repository, {}, lost_hosts=["lost"])
     assert (restic.lock is None) == is_removed
 
 
@@ -179,12 +181,12 @@ async def test_a_disk_error_is_found_among_many_vanished_files(error, unreadable
 async def test_a_failed_check_is_reported_and_no_backup_expires(restic, repository, back_up):
     await back_up()
     made = await back_up()
-    assert not await repository.damage()
+    assert not await find_damage(repository)
     restic.failing = "--read-data"
-    await repository.tend(KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(repository, KEEP_ONE, made, "db", check=True, full_check=True)
     assert (made.check_failed, made.fully_checked) == (True, False)
     assert "the check of its repository failed" in made.error
-    assert await repository.damage()
+    assert await find_damage(repository)
     assert len(await repository.snapshots()) == 2
 
 
@@ -200,10 +202,10 @@ async def test_a_check_that_cannot_run_is_no_damage_and_is_repeated(restic, repo
     await back_up()
     made = await back_up()
     restic.failing, restic.failure = "check", line
-    await repository.tend(KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(repository, KEEP_ONE, made, "db", check=True, full_check=True)
     assert (made.check_failed, made.fully_checked, made.check_postponed) == (False, False, True)
     assert (bool(made.error), bool(made.warning)) == (is_error, not is_error)
-    assert not await repository.damage()
+    assert not await find_damage(repository)
     assert len(await repository.snapshots()) == 2
     statuses.note_backup(status := BackupStatus(), made, "n1", "/nas", checked=True, now=1e9)
     assert statuses.needs_check(status, now=1e9)
@@ -215,7 +217,7 @@ async def test_retention_spares_protected_and_manual_backups_and_those_of_other_
     manual = await back_up(scheduled_by="")
     others = [await back_up(**{field: "other"}) for field in ("scheduled_by", "cluster_id", "origin")]
     newest = await back_up()
-    await repository.tend(KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
+    await tend(repository, KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
     kept = {backup.id for backup in await repository.snapshots()}
     assert kept == {made.snapshot.id for made in (protected, manual, *others, newest)}
 
@@ -271,13 +273,13 @@ async def test_no_retention_follows_a_manual_backup_or_a_plan_without_counts(
     await back_up(scheduled_by)
     made = await back_up(scheduled_by)
     restic.failing = "forget"
-    await repository.tend(plan, made, scheduled_by, check=False)
+    await tend(repository, plan, made, scheduled_by, check=False)
     assert not made.error
 
 
 async def test_retention_keeps_a_diverged_backup_and_says_so(repository, back_up):
     diverged, _, newest = [await back_up() for _ in range(3)]
-    await repository.tend(KEEP_ONE, newest, "db", check=False, has_diverged=lambda one: one.id == diverged.snapshot.id)
+    await tend(repository, KEEP_ONE, newest, "db", check=False, has_diverged=lambda one: one.id == diverged.snapshot.id)
     assert await kept_ids(repository) == {diverged.snapshot.id, newest.snapshot.id}
     assert "writes that the volume may lack: 1" in newest.warning
 
@@ -285,18 +287,18 @@ async def test_retention_keeps_a_diverged_backup_and_says_so(repository, back_up
 async def test_retention_keeps_the_new_backup_although_an_earlier_one_has_a_later_date(repository, back_up):
     made = await back_up()
     await back_up()
-    await repository.tend(KEEP_ONE, made, "db", check=False)
+    await tend(repository, KEEP_ONE, made, "db", check=False)
     assert made.snapshot.id in await kept_ids(repository)
 
 
 @pytest.mark.parametrize("volume", ["data", ""], ids=["volume", "swarm"])
 async def test_retention_removes_expired_backups(restic, tmp_path, volume):
     repository = repository_at(tmp_path, volume)
-    await repository.prepare({})
+    await prepare(repository, {})
     for _ in range(2):
         made = BackUpResponse(snapshot={"cluster_id": "c1", "origin": "first"})
         await repository.save(tmp_path, made.snapshot, "db", False)
-    await repository.tend(KEEP_ONE, made, "db", check=False)
+    await tend(repository, KEEP_ONE, made, "db", check=False)
     assert await kept_ids(repository) == {made.snapshot.id}
 
 
@@ -304,7 +306,7 @@ async def test_a_failed_removal_is_not_reported_as_a_failed_check(restic, reposi
     await back_up()
     made = await back_up()
     restic.failing = "forget"
-    await repository.tend(KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(repository, KEEP_ONE, made, "db", check=True, full_check=True)
     assert (made.check_failed, made.fully_checked) == (False, True)
     assert "the removal of old ones failed" in made.error
 
@@ -313,7 +315,7 @@ async def test_a_failed_removal_is_not_reported_as_a_failed_check(restic, reposi
 async def test_no_more_is_checked_than_was_asked_for(restic, repository, back_up, check, failing):
     made = await back_up()
     restic.failing = failing
-    await repository.tend(KEEP_ONE, made, "db", check=check)
+    await tend(repository, KEEP_ONE, made, "db", check=check)
     assert not made.error
 
 
@@ -326,14 +328,14 @@ async def test_only_the_named_backups_are_removed(repository, back_up):
 async def test_nothing_is_pruned_if_all_expired_backups_are_protected(restic, repository, back_up):
     protected, newest = await back_up(), await back_up()
     restic.failing = "prune"
-    await repository.tend(KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
+    await tend(repository, KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
     assert not newest.error
 
 
 @pytest.mark.parametrize(("free_bytes", "limits"), [(100, ["--max-repack-size=50"]), (None, [])])
 async def test_a_removal_unlocks_first_and_repacks_into_half_of_the_free_space(repository, free_bytes, limits):
     calls = AsyncMock(**{"run.return_value": b""})
-    repository._unlock, repository._run = calls.unlock, calls.run
+    repository.unlock, repository.run = calls.unlock, calls.run
     repository._free_bytes = AsyncMock(return_value=free_bytes)
     await repository.forget(["1"])
     assert calls.mock_calls[0][0] == "unlock"

@@ -25,8 +25,10 @@ from google.protobuf.empty_pb2 import Empty
 from flota.base.background import in_thread, to_the_end
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.keys import change_keys
+from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.streams import list_files
+from flota.integrations.restic.upkeep import tend
 from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.specs.volumes.backup_states import is_of_former, outlasts_retention, set_history
@@ -137,7 +139,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                         await self._save(job)
             for job in jobs:
                 asked = job.request
-                await job.repository.tend(
+                await tend(
+                    job.repository,
                     asked.plan,
                     job.made,
                     asked.scheduled_by,
@@ -165,7 +168,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             snapshot.users.CopyFrom(request.users)
         snapshot.labels.update(volume.labels)
         snapshot.options.update(_options(volume))
-        repository_id = await repository.prepare(request.expected.ids, request.lost_hosts)
+        repository_id = await prepare(repository, request.expected.ids, request.lost_hosts)
         made = BackUpResponse(snapshot=snapshot, repository_id=repository_id)
         return _Job(request, repository, work, data, made)
 

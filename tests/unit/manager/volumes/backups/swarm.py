@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from flota.base.background import cancel
-from flota.integrations.restic.repository import CHECK_FAILED
+from flota.integrations.restic.upkeep import CHECK_FAILED
 from flota.manager.operations import Operations
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.in_place import InPlaceRestores

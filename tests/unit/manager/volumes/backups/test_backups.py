@@ -6,7 +6,7 @@ import copy
 import pytest
 
 from flota.base.background import cancel
-from flota.integrations.restic.repository import CHECK_FAILED
+from flota.integrations.restic.upkeep import CHECK_FAILED
 from flota.manager.homes.placement.homes import bindings
 from flota.manager.operations.backup_targets import find_target
 from flota.manager.volumes.backups import loop, statuses

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from flota.integrations.restic.repository import CHECK_FAILED
+from flota.integrations.restic.upkeep import CHECK_FAILED
 from flota.manager.volumes.backups import statuses, swarm_history
 from flota.manager.volumes.backups.series import Series, on_request, planned, running_task, same_set
 from flota.manager.volumes.backups.state_digest import StateDigest

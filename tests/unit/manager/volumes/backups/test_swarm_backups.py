@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from flota.integrations.restic import program
-from flota.integrations.restic.repository import Repository, choose
+from flota.integrations.restic.repository import Repository
+from flota.integrations.restic.snapshots import choose
 from flota.manager.operations.backup_targets import repository_of
 from flota.manager.volumes.backups import images
 from flota.manager.volumes.backups.jobs import BackupJobs, Cause
