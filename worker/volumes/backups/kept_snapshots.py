@@ -4,7 +4,7 @@ restic skips a file whose path, inode, size and times are those of the previous 
 any of these differ. In a new snapshot they all do. In a kept one, only the files that the helper has rewritten do, and
 the helper finds changes as it does for a sync cycle (transfer/differ.py).
 
-A snapshot is kept only after its backup has succeeded, and never outlives the worker.
+A snapshot is kept only after its backup has succeeded. The next worker deletes it, so none is used after a crash.
 """
 
 import asyncio
@@ -28,6 +28,8 @@ _SPARE_FACTOR = 10
 # Seconds. A day has 25 hours when the clocks are set back.
 _LIFETIME = 26 * 3600.0
 _POLL_INTERVAL = 5.0
+# ext4 with small inodes stores whole seconds. restic would miss a file that is rewritten twice within one.
+_CTIME_STEP = 1.1
 
 
 @dataclass(frozen=True)
@@ -36,7 +38,7 @@ class _Kept:
     size: Size
     # The volume's creation time, which tells it from a later one of the same name.
     created: str
-    until: float
+    since: float
 
 
 class KeptSnapshots:
@@ -53,12 +55,13 @@ class KeptSnapshots:
 
         With `afresh` the directory is new, so that restic reads each file. Raises OSError.
         """
-        earlier, place = self._kept.pop(name, None), None
+        earlier, place, now = self._kept.pop(name, None), None, asyncio.get_running_loop().time
         unused = [earlier.place] if earlier else []
         sizes = [size, *(one.size for one in self._kept.values())]
         try:
             if size.files >= _MIN_FILES and await asyncio.to_thread(self._may_keep, name, created, sizes):
                 if earlier and earlier.created == created and not afresh:
+                    await asyncio.sleep(earlier.since + _CTIME_STEP - now())
                     place = earlier.place
                 else:
                     await _delete(unused)
@@ -70,7 +73,7 @@ class KeptSnapshots:
             yield place
             has_index = place is not None and await asyncio.to_thread(_has_index, place)
             if has_index and name not in self._kept:
-                self._kept[name] = _Kept(unused.pop(), size, created, asyncio.get_running_loop().time() + _LIFETIME)
+                self._kept[name] = _Kept(unused.pop(), size, created, now())
                 self._has_any.set()
         finally:
             await _delete(unused)
@@ -82,7 +85,8 @@ class KeptSnapshots:
             for name, kept in list(self._kept.items()):
                 sizes = [one.size for one in self._kept.values()]
                 may_stay = await asyncio.to_thread(self._may_keep, name, kept.created, sizes)
-                if self._kept.get(name) is kept and (not may_stay or asyncio.get_running_loop().time() > kept.until):
+                age = asyncio.get_running_loop().time() - kept.since
+                if self._kept.get(name) is kept and (not may_stay or age > _LIFETIME):
                     await _delete([self._kept.pop(name).place])
             if not self._kept:
                 self._has_any.clear()

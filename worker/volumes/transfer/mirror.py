@@ -1,7 +1,7 @@
 """Mirrors a volume into a local directory, the snapshot. Blocks.
 
 If the file system has reflinks (XFS, btrfs), a changed file is cloned, which reads nothing and shares its disk space.
-Otherwise the file is read, and the blocks that differ are written. A snapshot does not outlive its worker.
+Otherwise the file is read, and the blocks that differ are written. No snapshot is used after a crash.
 """
 
 import errno

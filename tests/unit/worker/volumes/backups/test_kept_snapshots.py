@@ -6,6 +6,7 @@ import os
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -33,6 +34,7 @@ SMALL = Size(100, 10)
 def volumes(tmp_path, monkeypatch):
     monkeypatch.setattr(kept_snapshots, "_MIN_FILES", 3)
     monkeypatch.setattr(kept_snapshots, "_POLL_INTERVAL", 0)
+    monkeypatch.setattr(kept_snapshots, "_CTIME_STEP", 0)
     volumes = Volumes(tmp_path / "volumes")
     volumes.create_files(Volume("data", CREATED))
     return volumes
@@ -190,6 +192,15 @@ async def test_two_backups_at_once_share_no_snapshot_and_leave_one(kept):
     async with kept.place("data", CREATED, SMALL, afresh=False) as first:
         second = await use(kept)
     assert (first, first.exists(), second.exists()) == (earlier, False, True)
+
+
+async def test_a_snapshot_is_not_updated_within_the_second_of_its_last_backup(kept, monkeypatch):
+    monkeypatch.setattr(kept_snapshots, "_CTIME_STEP", 1000)
+    monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
+    await use(kept)
+    sleep.assert_not_awaited()
+    await use(kept)
+    assert 0 < sleep.await_args.args[0] < 1000
 
 
 @pytest.mark.parametrize("why", ["removed", "replaced", "full", "old"])
