@@ -47,16 +47,16 @@ class Notifiers(ControlBase):
         return RemoveNotifierResponse()
 
     async def TestNotifier(self, request: TestNotifierRequest, context: Any) -> TestNotifierResponse:
-        """Send a test message. On success, pending messages are retried. Raises NotFound, FailedPrecondition (not
-        sent).
-        """
+        """Send a test message, and record the result. Raises NotFound, FailedPrecondition (not sent)."""
         tx = (await self._fresh()).trial()
         notifier = notifiers.named(tx, request.name)
         url = notifiers.url_of(tx, notifier)
+        error = ""
         for message in messages_for_test(notifier):
             if error := await delivery.deliver(url, message):
-                raise FailedPrecondition(f"the message to {notifier.name} was not delivered: {error}")
-        if notifier.failures or notifier.HasField("rejected_at"):
-            tested = partial(after_test, now=self._clock.now())
-            await self._store.update(lambda tx: notifiers.change_state(tx, notifier.id, tested))
+                break
+        tested = partial(after_test, now=self._clock.now(), error=error)
+        await self._store.update(lambda tx: notifiers.change_state(tx, notifier.id, tested))
+        if error:
+            raise FailedPrecondition(f"the message to {notifier.name} was not delivered: {error}")
         return TestNotifierResponse()

@@ -197,16 +197,21 @@ def messages_for_test(notifier: Notifier) -> list[Message]:
     return [Message(title, body, "info")]
 
 
-def after_test(stored: Notifier, now: float) -> Notifier:
-    """Record a successful test, which makes the next attempt due, and the open dropped alerts (`is_due_again`).
+def after_test(stored: Notifier, now: float, error: str = "") -> Notifier:
+    """Record the result of a test. A failure shows in the status, and delays no message.
 
-    The failure count is kept until that attempt succeeds.
+    A success makes the next attempt due, and the open dropped alerts (`is_due_again`). The failures of other messages
+    are kept until that attempt succeeds.
     """
     notifier = copy.deepcopy(stored)
+    if error:
+        notifier.error = one_line(error)
+        return notifier
     notifier.ClearField("failed_at")
-    if notifier.HasField("rejected_at"):
-        notifier.ClearField("rejected_at")
-        notifier.sent_at.CopyFrom(timestamp(now))
+    notifier.ClearField("rejected_at")
+    notifier.sent_at.CopyFrom(timestamp(now))
+    if not notifier.failures:
+        notifier.error = ""
     return notifier
 
 

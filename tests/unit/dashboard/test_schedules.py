@@ -1,5 +1,10 @@
 """Scheduled jobs and notifiers in the dashboard."""
 
+import re
+
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
 from flota.v1.control_pb2 import CreateServiceRequest
 from flota.v1.notifications_pb2 import CreateNotifierRequest
 from flota.v1.specs_pb2 import ServiceSpec
@@ -26,3 +31,22 @@ async def test_notifiers_are_listed_without_their_urls(site):
     )
     page = await site.get("/notifications")
     assert ("json://…" in page, "t0ken" in page) == (True, False)
+
+
+async def test_a_notifiers_row_shows_the_result_of_its_test(site):
+    statuses = [500, 200, 500]
+
+    async def receive(_):
+        return web.Response(status=statuses.pop(0))
+
+    async def row_after_test():
+        page = await site.post("/notifications/hook/test", back="/notifications")
+        sent, status = re.findall(r'"Last sent">(.*?)</td><td data-label="Status">(.*?)</td>', page)[0]
+        return sent != "never", status.partition(":")[0], "500" in status
+
+    async with RawTestServer(receive, host="127.0.0.1") as receiver:
+        url = f"json://127.0.0.1:{receiver.port}/"
+        await site.cluster.session.control.CreateNotifier(CreateNotifierRequest(name="hook", url=url, topics=["disk"]))
+        assert await row_after_test() == (False, "failing", True)
+        assert await row_after_test() == (True, "ok", False)
+        assert await row_after_test() == (True, "failing", True)
