@@ -25,7 +25,7 @@ from joserfc.jws import JWSRegistry
 from requests.adapters import HTTPAdapter
 
 from flota.client.errors import ClientError
-from flota.specs.dashboard import USER_NAME
+from flota.specs.dashboard import name_refusal
 from flota.v1.sessions_pb2 import OpenSessionRequest
 from flota.v1.specs_pb2 import SignOnConfig
 
@@ -119,7 +119,7 @@ def user_name(claims: Mapping[str, Any]) -> str:
     """
     names = [str(claims[key]) for key in ("preferred_username", "email") if claims.get(key)]
     names += [re.sub(r"[^a-zA-Z0-9_.@-]", "_", one).lstrip("_.@-")[:63] for one in (*names, str(claims["sub"]))]
-    return next(filter(USER_NAME.fullmatch, names), "")
+    return next((name for name in names if not name_refusal(name)), "")
 
 
 def _find(claims: Mapping[str, Any], name: str) -> Any:

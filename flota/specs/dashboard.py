@@ -19,7 +19,7 @@ CALLBACK = "/sign-on/callback"
 # For `flota context add --sso`: the consent page, and the endpoint that issues the certificate.
 CONSENT_PATH, CERTIFICATE_PATH = "/command-line", "/command-line/certificate"
 CHALLENGE = re.compile(r"[A-Za-z0-9_-]{43}")
-USER_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}")
+_USER_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}")
 ROLES = {
     "viewer": UserRole.USER_ROLE_VIEWER,
     "operator": UserRole.USER_ROLE_OPERATOR,
@@ -27,6 +27,13 @@ ROLES = {
 }
 _MAX_GROUPS = 200
 _LONGEST, _LARGEST_ROOT = 1000, 64 << 10
+
+
+def name_refusal(name: str) -> str:
+    """Return why a new user cannot have this name, or an empty string."""
+    if name == "root":
+        return "the audit log gives that name to whoever uses a manager's local socket; choose another"
+    return "" if _USER_NAME.fullmatch(name) else "letters, digits, _ . @ and -, up to 63, are allowed"
 
 
 def host_of(cluster: Cluster) -> str:

@@ -20,7 +20,7 @@ from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.contract import methods
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.rpc.handler_runner import Audit
-from flota.specs.dashboard import CHALLENGE, USER_NAME, challenge_of, host_of, invitation_url, rights_of
+from flota.specs.dashboard import CHALLENGE, challenge_of, host_of, invitation_url, name_refusal, rights_of
 from flota.v1 import sessions_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster
@@ -213,8 +213,8 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         # Match by subject only: many providers let users choose their own names.
         user = next((one for one in cluster.users.values() if one.subject == _subject(claims)), None)
         if user is None:
-            if not USER_NAME.fullmatch(claims.name):
-                raise PermissionDenied(f"the name {claims.name!r} may contain only letters, digits, _ . @ and -")
+            if why := name_refusal(claims.name):
+                raise PermissionDenied(f"invalid name {claims.name!r}: {why}")
             if claims.name in cluster.users:
                 raise PermissionDenied(f"another user is called {claims.name}: an admin can remove that one")
             if len(cluster.users) >= _MAX_USERS:

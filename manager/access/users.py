@@ -24,7 +24,7 @@ from flota.rpc.auth.rights import RECORDED, check_call_here
 from flota.rpc.contract import methods
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.rpc.handler_runner import Audit
-from flota.specs.dashboard import USER_NAME
+from flota.specs.dashboard import name_refusal
 from flota.specs.ownership import HOOK_USER
 from flota.v1 import users_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
@@ -327,8 +327,8 @@ def _certificate_life(request: CreateUserRequest | CertifyUserRequest) -> dateti
 
 
 def _check_new(name: str, role: "UserRole.ValueType", stacks: Sequence[str]) -> None:
-    if not USER_NAME.fullmatch(name):
-        raise InvalidArgument.of("name", name, "letters, digits, _ . @ and -, up to 63, are allowed")
+    if why := name_refusal(name):
+        raise InvalidArgument.of("name", name, why)
     _check_rights(role, stacks)
 
 

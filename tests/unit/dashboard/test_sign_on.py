@@ -131,7 +131,8 @@ async def test_a_wrong_issuer_keys_over_http_or_unknown_groups_open_no_session(p
 @pytest.mark.parametrize(
     ("claims", "name"),
     [({"preferred_username": "sue", "email": "s@x.test"}, "sue"), ({"preferred_username": "Sue Lee"}, "Sue_Lee"),
-     ({"preferred_username": "Иван1", "email": "ivan@x.test"}, "ivan@x.test"), ({"preferred_username": "张三"}, "a_7")],
+     ({"preferred_username": "Иван1", "email": "ivan@x.test"}, "ivan@x.test"), ({"preferred_username": "张三"}, "a_7"),
+     ({"preferred_username": "root", "email": "root@x.test"}, "root@x.test")],
 )  # fmt: skip
 def test_every_user_gets_a_name(claims: dict, name: str) -> None:
     assert user_name(claims | {"sub": "a|7"}) == name

@@ -7,6 +7,7 @@ from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.specs.dashboard import challenge_of, invitation_url, parse_group
 from flota.v1.sessions_pb2 import CloseSessionRequest, CreateCodeRequest, CreateLinkRequest, RedeemCodeRequest
+from flota.v1.users_pb2 import User
 from tests.unit.manager.access.team import ADMIN, DAY, OPERATOR, VIEWER, new_csr
 
 
@@ -99,7 +100,7 @@ async def test_a_login_code_needs_single_sign_on_and_a_challenge(team):
     [
         ({"subject": ""}, "provider is not the swarm's"),
         ({"groups": ["guests"]}, "no group of eve has a role"),
-        ({"name": "two words"}, "may contain only letters"),
+        ({"name": "two words"}, "invalid name 'two words'"),
         ({"name": "ann"}, "another user is called ann"),
         ({"name": "sue"}, "another user is called sue"),
     ],
@@ -214,3 +215,25 @@ async def test_single_sign_on_adds_no_user_beyond_the_limit(team, monkeypatch):
     with pytest.raises(PermissionDenied, match="which is the limit"):
         await team.sign_on(subject="2", name="eve")
     assert team.store.cluster.users["sue"].created_at.seconds == team.now()
+
+
+async def test_no_new_user_is_called_root(team):
+    for add in (team.create("root"), team.invite("root"), team.sign_on(name="root")):
+        with pytest.raises((InvalidArgument, PermissionDenied), match="the audit log gives that name"):
+            await add
+    await team.invite("root2")
+    assert list(team.store.cluster.users) == ["root2"]
+
+
+async def test_a_stored_user_called_root_keeps_working(team):
+    async with team.changing_cluster() as cluster:
+        cluster.users["root"].MergeFrom(User(name="root", role=ADMIN, serial="1"))
+    await team.update("root", role=OPERATOR)
+    assert await team.user_of(await team.open_link((await team.invite("root")).secret)) == "root"
+    await team.remove("root")
+    await team.sign_on()
+    async with team.changing_cluster() as cluster:
+        cluster.users["root"].CopyFrom(cluster.users["sue"])
+        del cluster.users["sue"]
+        cluster.users["root"].name = "root"
+    assert await team.user_of(await team.sign_on(name="root")) == "root"
