@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from flota.dashboard.problems import kind_of
-from flota.dashboard.tones import is_urgent
 from flota.dashboard.view_models import NodeView, ServiceView
-from flota.specs.problems import is_advice
+from flota.specs.problems import is_advice, is_urgent
 from flota.v1.problems_pb2 import Problem
 
 

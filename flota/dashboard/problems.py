@@ -10,8 +10,8 @@ from aiohttp import web
 from flota.dashboard.page_output import for_user
 from flota.dashboard.pages import CLUSTER, browser_session_of, segment
 from flota.dashboard.remedies import Remedy, remedies
-from flota.dashboard.tones import is_expected, tone_of
-from flota.specs.problems import by_cause, is_advice, may_see, severity_word
+from flota.dashboard.tones import tone_of
+from flota.specs.problems import by_cause, is_advice, is_expected, may_see, severity_word
 from flota.specs.wording import brief
 from flota.v1.problems_pb2 import Problem
 

@@ -2,21 +2,11 @@
 
 from collections.abc import Iterable, Sequence
 
-from flota.specs.problems import is_advice
+from flota.specs.problems import is_advice, is_urgent
 from flota.v1.problems_pb2 import Problem
 
 # The order of lists: what needs attention comes first.
 RANKS = {"bad": 0, "busy": 1, "ok": 2, "off": 3}
-
-
-def is_expected(problem: Problem) -> bool:
-    """Whether requested work, such as a first start, has caused the problem, and the leader still waits for it."""
-    return problem.pending and problem.planned
-
-
-def is_urgent(problem: Problem) -> bool:
-    """Whether the problem needs attention."""
-    return not (is_advice(problem) or is_expected(problem) or problem.HasField("acknowledgement"))
 
 
 def tone_of(problems: Iterable[Problem], otherwise: str) -> str:

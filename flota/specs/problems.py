@@ -42,6 +42,16 @@ def is_alarm(problem: Problem) -> bool:
     return not is_advice(problem) and state_word(problem) == "active"
 
 
+def is_expected(problem: Problem) -> bool:
+    """Whether requested work, such as a first start, has caused the problem, and the leader still waits for it."""
+    return problem.pending and problem.planned
+
+
+def is_urgent(problem: Problem) -> bool:
+    """Whether the problem needs attention."""
+    return not (is_advice(problem) or is_expected(problem) or problem.HasField("acknowledgement"))
+
+
 def may_see(problem: Problem | PastProblem, user: str, is_admin: bool) -> bool:
     return is_admin or not problem.admin_only or (problem.kind == "user" and problem.name == user)
 
@@ -63,9 +73,12 @@ def by_urgency(problems: Iterable[Problem]) -> list[Problem]:
 
 
 def by_cause(problems: Sequence[Problem]) -> list[list[Problem]]:
-    """Group the problems, keeping their order. Each group has a cause, followed by its consequences."""
+    """Group the problems, keeping their order. Each group has a cause, followed by its consequences.
+
+    Critical consequences come first even while they are pending, because lists show only the first few.
+    """
     groups: dict[str, list[Problem]] = {one.id: [] for one in problems if one.id and not one.cause}
-    for one in problems:
+    for one in sorted(problems, key=lambda one: not is_urgent(one) or one.severity < Problem.SEVERITY_CRITICAL):
         if one.cause in groups:
             groups[one.cause].append(one)
     return [[one, *groups.get(one.id, ())] for one in problems if one.cause not in groups]

@@ -212,6 +212,10 @@ class ImageHolders:
                 found[image_id] = some[0]
         return found
 
+    def has_copies(self, image_id: str, counts: Callable[[str], bool]) -> bool:
+        """Whether at least two nodes that `counts` accepts have the image."""
+        return len(list(islice(filter(counts, self._by_id.get(image_id, ())), 2))) == 2
+
     def called(self, tag: str) -> set[str]:
         """Return the ids of the images that a full name with tag resolves to on the nodes, one per platform."""
         return {self.find(tag, next(iter(nodes))).id for nodes in self._by_name.get(tag, {}).values()}

@@ -2,7 +2,7 @@
 
 import asyncio
 import copy
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 from flota.manager.changes import Group, commit
 from flota.manager.store import Store
@@ -23,14 +23,17 @@ class OnlyCopies:
         # The time since which each service's stored value has been out of date.
         self._differing: dict[str, float] = {}
 
-    async def store(self, found: Mapping[str, str]) -> None:
-        """Store the single-copy images in their services. `found` maps each image reference to its node's hostname."""
+    async def store(self, found: Mapping[str, str], copied: Set[str]) -> None:
+        """Store the single-copy images in their services. `found` maps each image reference to its node's hostname.
+
+        `copied` are the references for which a second node has just reported a copy. They are removed without delay.
+        """
         now, groups, differing = asyncio.get_running_loop().time(), [], {}
         away = {one.description.hostname for one in self._store.nodes if one.status.state != NodeState.NODE_STATE_READY}
         for service in self._store.services:
             if (found or service.only_copies) and (due := _of(service, found, away)) != dict(service.only_copies):
                 since = differing[service.id] = self._differing.get(service.id, now)
-                if now - since >= _STORE_AFTER:
+                if now - since >= _STORE_AFTER or not copied.isdisjoint(service.only_copies):
                     changed = copy.deepcopy(service)
                     changed.only_copies.clear()
                     changed.only_copies.update(due)

@@ -92,7 +92,7 @@ class ImageReplicator:
         # The number of copies requested from each node, used to spread the copies.
         self._asked: Counter[str] = Counter()
         # Images for which no second node was found. An entry stays until the image has its second copy.
-        self._reported: set[str] = set()
+        self._reported: dict[str, _Wanted] = {}
         self._only_copies = OnlyCopies(store)
         self._image_keys: dict[str, MessageCache[Service, set[str]]] = {}
 
@@ -173,7 +173,9 @@ class ImageReplicator:
         wanted = await self._wanted(holders, alone) if alone else {}
         now = asyncio.get_running_loop().time()
         self._failed = {key: until for key, until in self._failed.items() if until > now}
-        self._reported.intersection_update(wanted)
+        solved = (one for image_id, one in self._reported.items() if holders.has_copies(image_id, self._is_alive))
+        copied = {name for one in solved for name in one.names}
+        self._reported = {image_id: wanted[image_id] for image_id in self._reported if image_id in wanted}
         for image_id, one in wanted.items():
             holder = self._store.nodes.get(alone[image_id])
             if len(holders.keeping) >= _AT_ONCE:
@@ -185,9 +187,8 @@ class ImageReplicator:
                 request = KeepImageRequest(reference=one.reference, image_id=image_id)
                 group.create_task(self._copy(holders, node, image_id, request), name=f"copy {image_id}")
         nodes = {image_id: self._store.nodes.get(alone[image_id]) for image_id in self._reported}
-        await self._only_copies.store(
-            {name: node.description.hostname for one, node in nodes.items() if node for name in wanted[one].names}
-        )
+        found = {name: node.description.hostname for one, node in nodes.items() if node for name in wanted[one].names}
+        await self._only_copies.store(found, copied)
 
     async def _wanted(self, holders: ImageHolders, alone: Mapping[str, str]) -> dict[str, _Wanted]:
         # Most single-copy images are unneeded and long-lived, so read the specs only after a change.
@@ -209,7 +210,7 @@ class ImageReplicator:
             and (node.role == NodeRole.NODE_ROLE_MANAGER or any(node_fits(one, node) for one in wanted.constraints))
         ]
         if not able and image_id not in self._reported:
-            self._reported.add(image_id)
+            self._reported[image_id] = wanted
             _log.warning(
                 "only one node has an image, and no other can keep a copy: push it to a registry",
                 image=wanted.reference,

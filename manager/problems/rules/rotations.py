@@ -33,6 +33,8 @@ OUTDATED = Code(
     meaning="A secret or config was rotated, but a service, route, followed stack or backup target has another version "
     "than the current one. This is only advice if the stack's file names that version with its number.",
     remedy="Deploy the consumer's stack again, or update the consumer with the printed command.",
+    # A rotation stores the new version first, and then updates the consumers one after the other.
+    delay=30,
 )
 ROOT = Code(
     "root-rotation-unfinished",
@@ -74,7 +76,7 @@ async def outdated_versions(view: View) -> AsyncFindings:
                     fix = f"name {name} without a number in the file; " + found.fix
                     yield OUTDATED.problem(subject, found.text, fix, part=part, severity=ADVICE)
                 else:
-                    yield OUTDATED.problem(subject, found.text, found.fix, part=part)
+                    yield OUTDATED.problem(subject, found.text, found.fix, part=part, planned=True)
             await asyncio.sleep(0)
 
 

@@ -55,6 +55,8 @@ _MAX_CRASH_INTERVAL = 1800.0
 _MIN_RUN = 30.0
 # Seconds after a task's last report in which its node ends the wait for an unpublished port, and reports that.
 _PORT_WAIT = SHORT_TIMEOUT + 15.0
+# Seconds in which a node that has become ready reports its images, or copies those that no other node could keep.
+_SECOND_COPY_WAIT = 60.0
 
 REPLICAS = Code(
     "service-replicas",
@@ -98,7 +100,8 @@ IMAGE_ON_ONE_NODE = Code(
     "copies",
     WARNING,
     meaning="Only one node has the image of a service. No registry has it, and no other node can keep a copy, so the "
-    "service cannot start again if that node is lost.",
+    "service cannot start again if that node is lost. The problem is pending for a minute after another node has "
+    "become ready.",
     remedy="Push the image to a registry and update the service, or make a second node available.",
     short_id=True,
 )
@@ -402,8 +405,14 @@ def image_on_one_node(view: View, service: Service) -> Findings:
         if any(mount.source == image for mount in service.spec.task.container.mounts):
             # --image would replace the service's program with the mounted files.
             fix = "make a second node available that the service may run on, or add a manager"
-        yield IMAGE_ON_ONE_NODE.problem(service, text, fix, cause=_cause_of_only_node(view))
+        is_awaited = any(_has_just_returned(view, one) for one in view.store.nodes if one.description.hostname != node)
+        yield IMAGE_ON_ONE_NODE.problem(service, text, fix, pending=is_awaited, cause=_cause_of_only_node(view))
         return
+
+
+def _has_just_returned(view: View, node: Node) -> bool:
+    is_ready = node.status.state == NodeState.NODE_STATE_READY
+    return is_ready and 0 <= view.now - seconds(node.status.since) < _SECOND_COPY_WAIT
 
 
 def _cause_of_only_node(view: View) -> str:

@@ -151,3 +151,13 @@ async def test_a_pending_task_links_to_the_filter_that_refuses_it(site: Site):
     await site.shows("/", "(?s)>waiting<.*service lost_it has 0 of 1.*Show placement")
     await site.shows("/services/lost_it", 'href="/services/lost_it/placement">Why')
     await site.shows("/services/lost_it/placement", '(?s)No node would take it.*class="no"><b>✕</b> [^<]*gpu')
+
+
+async def test_critical_consequences_come_before_warnings_and_are_not_cut_off(routed: Site, report):
+    await log_in(routed, "ada", "admin")
+    images = [problem("service", f"image{number}", "WARNING", cause="w1") for number in range(14)]
+    starting = problem("service", "starting", cause="w1", pending=True, planned=True)
+    await report(problem("node", "w1"), *images, problem("service", "down", cause="w1", pending=True), starting)
+    page = await routed.get("/")
+    assert re.findall(r"(\w+) is broken", page) == ["w1", "down", *(f"image{number}" for number in range(9))]
+    assert "and 6 more" in page
