@@ -23,6 +23,11 @@ if TYPE_CHECKING:
     from flota.v1.specs_pb2 import ImageVariant, ServiceSpec
     from flota.v1.types_pb2 import Platform
 
+# What a failed lookup means if the service gets the image all the same.
+UNPINNED = (
+    " to record its digest: each node will access it independently, possibly leading to different nodes running "
+    "different versions of the image"
+)
 # Timeout in seconds for one registry request.
 _LIMIT = 10.0
 # Concurrent requests.
@@ -231,11 +236,7 @@ async def _look_up(session: Session, image: str, services: Sequence[str]) -> _Pi
     except grpc.aio.AioRpcError as error:
         if await _was_loaded(session, name):
             return _Pinned(image)
-        raise _NotPinned(
-            f"image {image} could not be accessed on a registry to record its digest: each node will access it "
-            "independently, possibly leading to different nodes running different versions of the image "
-            f"({_reason(error)})"
-        ) from None
+        raise _NotPinned(f"image {image} could not be accessed on a registry{UNPINNED} ({_reason(error)})") from None
     # An architecture may have several variants, which managers do not distinguish.
     platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
     named_at = found.named_at.ToNanoseconds()

@@ -52,7 +52,7 @@ def mode_words(service: Service) -> str:
 
 
 @dataclass
-class _Range:
+class PortRange:
     """Consecutive published ports that map to consecutive target ports or to a single one."""
 
     protocol: str
@@ -86,12 +86,17 @@ def _span(first: int, last: int) -> str:
 
 def ports_text(ports: Iterable[PortConfig]) -> str:
     """Format the ports published through the ingress mesh, such as *:8080->80/tcp, *:3000-3005->3000-3005/tcp."""
-    ranges: list[_Range] = []
+    return ", ".join(map(str, port_ranges(ports)))
+
+
+def port_ranges(ports: Iterable[PortConfig], mode: int = PortConfig.PUBLISH_MODE_INGRESS) -> list[PortRange]:
+    """Return the ports that are published in this mode, with consecutive ones joined."""
+    ranges: list[PortRange] = []
     for port in sorted(ports, key=lambda port: (protocol_word(port), port.published_port)):
-        if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and not (ranges and ranges[-1].takes(port)):
+        if port.publish_mode == mode and not (ranges and ranges[-1].takes(port)):
             published, target = port.published_port, port.target_port
-            ranges.append(_Range(protocol_word(port), address_text(port), (published, published), (target, target)))
-    return ", ".join(map(str, ranges))
+            ranges.append(PortRange(protocol_word(port), address_text(port), (published, published), (target, target)))
+    return ranges
 
 
 def cpu_percent(before: TaskStats | None, now: TaskStats) -> float:

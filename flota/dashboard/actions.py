@@ -19,6 +19,7 @@ from flota.client.errors import ClientError
 from flota.client.formatting import capital
 from flota.client.session import failure_of
 from flota.dashboard.access import RefusedForm
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.pages import CLUSTER, browser_session_of, show
 from flota.specs.findings import Finding, Severity
 from flota.specs.wording import brief
@@ -68,7 +69,7 @@ async def refuse(request: web.Request, reason: str) -> web.StreamResponse:
     No page may receive a file or a secret's content. flota.js sends such forms itself, and gets only the reason.
     """
     if request.headers.get("Accept") == "text/plain":
-        return web.Response(status=422, text=reason)
+        return web.Response(status=422, text=for_page(reason))
     fields = {name: value for name, value in (await request.post()).items() if isinstance(value, str)}
     if request.match_info.get("kind") == "secrets":
         fields.pop("content", None)

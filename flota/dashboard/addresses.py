@@ -1,9 +1,10 @@
-"""The public addresses of services: their routes as URLs, with status and certificate."""
+"""The public addresses of services: their routes as URLs, with status and certificate, and their published ports."""
 
 from __future__ import annotations
 
+import ipaddress
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -13,17 +14,22 @@ from aiohttp import web
 from flota.base.wall_time import wall_time
 from flota.client.formatting import seconds_of
 from flota.client.site_certificates import certificate_for
-from flota.dashboard.cluster import Watched
+from flota.client.summaries import PortRange, port_ranges
+from flota.dashboard.cluster import Tables, Watched
 from flota.dashboard.tones import tone_of
 from flota.model.routes.reverse_proxy import BY_SERVER_NAME, place_of
+from flota.specs.node_names import node_name
 from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Node, Service
 from flota.v1.problems_pb2 import Problem
 from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.types_pb2 import NodeRole, NodeState, PortConfig, TaskState
 
 # Pages share one route listing for this many seconds, because the leader resolves all routes for each listing.
 _FRESH_SECONDS = 3.0
 _CALL_SECONDS = 2.0
+_ANY_ADDRESS = ("*", "0.0.0.0", "[::]")
+_TLS_PORTS = (443, 8443)
 
 
 class Address(NamedTuple):
@@ -37,6 +43,13 @@ class Address(NamedTuple):
     certificate: str
     # The name of the secret that holds the certificate.
     secret: str
+
+
+class Port(NamedTuple):
+    """A published port, or a range. `url` leads to its first port, and is empty if a browser cannot open that."""
+
+    place: str
+    url: str
 
 
 class Addresses:
@@ -83,6 +96,39 @@ def addresses(service: Service, listing: ListRoutesResponse, problems: Sequence[
         tone = tone_of((listed for listed in problems if (listed.kind, listed.name) == ("secret", secret)), tone)
         found[place] = Address(place, url, problem, tone, words, secret)
     return list(found.values())
+
+
+def ports_of(service: Service, tables: Tables) -> list[Port]:
+    """Return the service's published ports, each with a link to a node that answers there.
+
+    A link never has the dashboard's own host name, because browsers send its cookie to every port of that host.
+    """
+    managers = (node for node in tables.nodes.values() if node.role == NodeRole.NODE_ROLE_MANAGER)
+    ranges = port_ranges(service.endpoint.ports)
+    address = _first_address(managers) if ranges else ""
+    ports = [Port(str(one), _url(one, address)) for one in ranges]
+    if not any(port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in service.spec.endpoint.ports):
+        return ports
+    for task in tables.of_service.get(service.id, {}).values():
+        if task.status.state == TaskState.TASK_STATE_RUNNING and (node := tables.nodes.get(task.node_id)):
+            for one in port_ranges(task.status.ports.ports, PortConfig.PUBLISH_MODE_HOST):
+                ports.append(Port(str(one).replace("*", node_name(node), 1), _url(one, _first_address([node]))))
+    return ports
+
+
+def _first_address(nodes: Iterable[Node]) -> str:
+    return next((node.status.address for node in nodes if node.status.state == NodeState.NODE_STATE_READY), "")
+
+
+def _url(ports: PortRange, node_address: str) -> str:
+    try:
+        address = ipaddress.ip_address(ports.at.strip("[]") if ports.at not in _ANY_ADDRESS else node_address)
+    except ValueError:
+        # No node is ready, or the port is bound to an interface, whose addresses the managers do not know.
+        return ""
+    host = "localhost" if address.is_loopback else f"[{address}]" if address.version == 6 else str(address)
+    scheme = "https" if ports.target[0] in _TLS_PORTS else "http"
+    return f"{scheme}://{host}:{ports.published[0]}/" if ports.protocol == "tcp" else ""
 
 
 def _certificate(

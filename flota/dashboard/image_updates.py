@@ -17,7 +17,7 @@ from aiohttp import web
 from flota.client import lookup
 from flota.client.errors import ClientError
 from flota.client.findings import findings_of
-from flota.client.image_pins import pin
+from flota.client.image_pins import UNPINNED, pin
 from flota.client.retry import retry_on_conflict
 from flota.client.session import Session
 from flota.dashboard import services
@@ -64,6 +64,7 @@ async def take_newest(
         after = service.spec.task.container.image
         if (warnings and "@" not in after) or after == before:
             # Leave the service unchanged if the registry did not answer, or if the image is already the newest.
+            warnings[:] = [warning.replace(UNPINNED, "") for warning in warnings]
             return False
         if review is not None:
             await review(service)
@@ -88,7 +89,7 @@ async def newest(request: web.Request) -> web.StreamResponse:
 
     changed, warnings = await take_newest(session_of(request), name, review=review)
     if warnings and not changed:
-        raise ClientError(warnings[0])
+        raise ClientError(f"nothing was changed: {warnings[0]}")
     message = f"{name} is updated to the newest image" if changed else f"{name} has the newest image"
     for warning in warnings:
         warner(request)(warning)

@@ -35,6 +35,7 @@ from flota.dashboard.access import BrowserSession, RefusedForm
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
 from flota.dashboard.page_output import for_user
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.polled_state import web_page_of
 from flota.dashboard.usage_history import Figures
 from flota.dashboard.view_models import Views
@@ -131,6 +132,7 @@ def environment() -> jinja2.Environment:
         "bytes": size,
         "capital": capital,
         "condensed": condensed,
+        "for_page": for_page,
         "grouped": grouped,
         "readable": brief,
         "segment": segment,

@@ -14,7 +14,7 @@ from flota.client.formatting import seconds_of
 from flota.client.logs import last_lines
 from flota.client.rollout import release_facts
 from flota.dashboard import service_details
-from flota.dashboard.addresses import ADDRESSES
+from flota.dashboard.addresses import ADDRESSES, ports_of
 from flota.dashboard.charts import charts, replica_chart, request_charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
 from flota.dashboard.periods import period_of
@@ -87,6 +87,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             "problems": problem_list(
                 request, lambda problem: (problem.kind, problem.name) in objects, crash.error if crash else ""
             ),
+            "ports": ports_of(stored, tables),
             "named": task_renamer(tasks),
             "listing": task_listing(request, found.cells, used, names),
             "may_edit": await editable(found.id),

@@ -29,7 +29,7 @@ from flota.client.services import (
 )
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of, warner
-from flota.dashboard.addresses import ADDRESSES
+from flota.dashboard.addresses import ADDRESSES, ports_of
 from flota.dashboard.listing import Listing, Status
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, segment, session_of, show
 from flota.dashboard.questions import confirm, confirm_warnings
@@ -100,7 +100,8 @@ async def services(request: web.Request) -> web.StreamResponse:
                 "Memory": lambda service: used[service.id].memory,
             },
         )
-        addresses = {each.id: app[ADDRESSES].of(tables.services[each.id]) for each in listing.rows}
+        shown = [tables.services[each.id] for each in listing.rows]
+        addresses = {one.id: [*app[ADDRESSES].of(one), *ports_of(one, tables)] for one in shown}
         return {"listing": listing, "addresses": addresses, "now": used}
 
     return await show(request, "services.html", make)
@@ -395,7 +396,7 @@ async def scale(request: web.Request) -> web.StreamResponse:
     """Change the number of replicas."""
     wanted, name = await field_of(request, "replicas"), request.match_info["name"]
     if not wanted.isascii() or not wanted.isdigit() or len(wanted) > 6:
-        raise ClientError(f"invalid number of replicas {wanted!r}: a whole number is needed")
+        raise ClientError(f"invalid number of replicas {wanted!r}: a whole number is needed, below a million")
     service = await lookup.service(session_of(request), name)
     warnings: list[str] = []
     spec = scaled(service, int(wanted), warnings.append)

@@ -8,8 +8,7 @@ from typing import Any
 from aiohttp import web
 
 from flota.client.formatting import natural
-from flota.client.summaries import ports_text
-from flota.dashboard.addresses import ADDRESSES
+from flota.dashboard.addresses import ADDRESSES, ports_of
 from flota.dashboard.cluster import Tables
 from flota.dashboard.pages import CLUSTER
 from flota.dashboard.uses import Uses
@@ -34,9 +33,9 @@ async def details(request: web.Request, name: str, uses: Uses) -> Mapping[str, A
     return {
         "addresses": [address for service in services for address in addresses.of(service)],
         "ports": [
-            (service.spec.annotations.name, text)
+            (service.spec.annotations.name, ports)
             for service in services
-            if (text := ports_text(service.endpoint.ports))
+            if (ports := ports_of(service, cluster.tables))
         ],
         "volumes": volumes,
         "secrets": sorted(secrets, key=natural),

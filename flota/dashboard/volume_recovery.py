@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+import grpc
 from aiohttp import web
 
 from flota.client.errors import ClientError
@@ -81,7 +82,15 @@ async def restore(request: web.Request) -> web.StreamResponse:
     )
 
     async def work(job: Job) -> None:
-        answer = await session.backups.RestoreVolume(call)
+        try:
+            answer = await session.backups.RestoreVolume(call)
+        except grpc.aio.AioRpcError as error:
+            if not in_place or error.code() != grpc.StatusCode.UNAVAILABLE:
+                raise
+            raise ClientError(
+                f"the outcome is unknown: {error.details()}\nIf the download was complete, the managers finish the "
+                f"restore, and a new volume {name}.replaced-… appears below. Otherwise, restore the backup again."
+            ) from None
         for restored in (name, *sorted(answer.others)):
             job.say(f"Volume {restored} is restored on {answer.hostname}")
         for restored, kept in sorted(answer.kept.items()):

@@ -43,25 +43,25 @@ def connect(address: str, root: str, host: str) -> HTTPConnection:
     return connection
 
 
-def ask(lab: Lab, root: str, host: str, path: str = "/", method: str = "GET") -> int:
-    """Send a request to w1's reverse proxy, verified against `root`. Return the status, or 0 without a response."""
+def ask(lab: Lab, root: str, host: str, path: str = "/", method: str = "GET", node: str = "w1") -> int:
+    """Send a request to a node's reverse proxy, verified against `root`. Return the status, or 0 without a response."""
     try:
-        with closing(connect(lab.nodes["w1"].address, root, host)) as connection:
+        with closing(connect(lab.nodes[node].address, root, host)) as connection:
             connection.request(method, path)
             return connection.getresponse().status
     except (OSError, HTTPException):
         return 0
 
 
-def give_route(lab: Lab) -> str:
-    """Give the dashboard a route, wait until the route responds, and return the root certificate."""
+def give_route(lab: Lab, node: str = "w1") -> str:
+    """Give the dashboard a route, wait until it responds at `node`, and return the root certificate."""
     require("haproxy")
     m1 = lab.nodes["m1"]
     m1.flota("swarm", "update", "--internal-domain", DOMAIN)
     assert f"https://{HOST}" in m1.flota("dashboard", "--route", HOST)
     wait_until(lambda: "BEGIN" in m1.flota("swarm", "ca", "--internal", check=False), "the internal root exists")
     root = m1.flota("swarm", "ca", "--internal")
-    wait_until(lambda: ask(lab, root, HOST) == 401, "the dashboard answers at its route", step=0.2)
+    wait_until(lambda: ask(lab, root, HOST, node=node) == 401, "the dashboard answers at its route", step=0.2)
     return root
 
 

@@ -282,6 +282,11 @@ def test_an_operator_signs_on_at_a_provider_and_connects_the_command_line(
     row = operator.locator("tr", has_text="shop_api-key")
     row.get_by_text("Rotate", exact=True).click()
     row.get_by_label("Content").fill("another key")
+    row.get_by_label("Or a file").set_input_files({"name": "key", "mimeType": "text/plain", "buffer": b"a key"})
+    row.get_by_role("button", name="Rotate shop_api-key").click()
+    expect(row.get_by_role("alert")).to_contain_text("give either a text or a file")
+    expect(row.get_by_label("Content")).to_have_value("another key")
+    row.get_by_label("Or a file").set_input_files([])
     row.get_by_role("button", name="Rotate shop_api-key").click()
     expect(operator.locator("#notes")).to_contain_text("the update of shop_api has begun")
     foreign = admin.link("/services/watcher", "Shell").removesuffix("/shell")
@@ -289,6 +294,9 @@ def test_an_operator_signs_on_at_a_provider_and_connects_the_command_line(
     assert "may change only the stack shop" in operator.evaluate(first_message, f"wss://{HOST}{foreign}/terminal")
     operator.goto(admin.link("/services/shop_db", "Shell"))
     expect(operator.locator(".xterm-rows")).to_contain_text("#")
+    for key, count in (("Tab", 1), ("Escape", 1), ("Shift+Tab", 0)):
+        operator.keyboard.press(key)
+        expect(operator.locator("#terminal:focus-within")).to_have_count(count)
     operator.goto("/stacks")
 
     def as_sue(*arguments: str) -> str:

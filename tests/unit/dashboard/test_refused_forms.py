@@ -3,8 +3,10 @@
 import re
 
 import aiohttp
+import grpc
 import pytest
 
+from flota.v1.backups_pb2 import BackupStatus, ListBackupsResponse
 from flota.v1.control_pb2 import CreateConfigRequest
 from flota.v1.specs_pb2 import ConfigSpec
 from tests.unit.cli.stacks import QUICK
@@ -130,3 +132,27 @@ async def test_every_form_checks_a_stack_name(site: Site, stack: str) -> None:
         await site.post("/users", name="ann", role="operator", stacks=stack.replace(" ", "/")),
     ]
     assert [bool(re.search("[Ii]nvalid (stack|name)", page)) for page in pages] == [stack != "shop"] * 4
+
+
+@pytest.mark.parametrize(
+    ("code", "fields", "is_unknown"),
+    [("ALREADY_EXISTS", {"name": "taken"}, False), ("UNAVAILABLE", {"name": "data", "in_place": "1"}, True)],
+)
+async def test_a_restore_that_fails_at_once_returns_to_its_form(
+    site: Site, monkeypatch: pytest.MonkeyPatch, code: str, fields: dict, is_unknown: bool
+) -> None:
+    async def fail(_: object) -> None:
+        raise grpc.aio.AioRpcError(grpc.StatusCode[code], grpc.aio.Metadata(), grpc.aio.Metadata(), "no way")
+
+    async def listed(_: object) -> ListBackupsResponse:
+        return ListBackupsResponse(snapshots=[{"id": "s1"}])
+
+    monkeypatch.setattr(site.cluster.session.backups, "RestoreVolume", fail)
+    monkeypatch.setattr(site.cluster.session.backups, "ListBackups", listed)
+    monkeypatch.setattr("flota.dashboard.volume_recovery.find_backups", lambda _: BackupStatus(volume="data"))
+    path = "/resources/backups/b1/restore/s1"
+    page = await site.post(path, back=path, **fields)
+    assert re.findall(r'name="name" value="(\w*)"', page) == (
+        ["data_restored", "data"] if is_unknown else ["taken", ""]
+    )
+    assert ("the managers finish the restore" in await site.get("/resources/volumes")) == is_unknown

@@ -93,8 +93,9 @@ async def test_a_stack_links_to_its_addresses_volumes_and_secrets(site: Site):
     links = re.findall(r'<a href="([^"]+)"', page.partition('id="objects"')[2].partition("</div>")[0])
     assert links == [
         "http://shop.test",
+        "http://10.0.0.1:8080/",
         "/services/shop_web",
         "/resources/volumes?q=shop_data",
         "/resources/secrets?q=shop_key",
     ]
-    assert ">shop_data</th>" in await site.get(links[2])
+    assert ">shop_data</th>" in await site.get(links[3])

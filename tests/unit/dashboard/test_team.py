@@ -19,6 +19,7 @@ from flota.dashboard.actions import JOBS, own_path
 from flota.dashboard.authentication import SESSION_COOKIE
 from flota.dashboard.sign_on import verified
 from flota.manager.access import audit
+from flota.manager.clock import SystemClock
 from flota.specs.dashboard import ROLES, parse_group, rights_of
 from flota.specs.ownership import STACK
 from flota.v1.audit_pb2 import AuditRecord
@@ -297,3 +298,15 @@ def test_an_id_token_must_be_for_this_sign_in(wrong: dict | None) -> None:
 @pytest.mark.parametrize("where", ["//example.com", "/\\example.com", "https://example.com", "/\t/example.com", ""])
 def test_redirects_stay_on_this_server(where: str) -> None:
     assert (own_path(where), own_path("/nodes?a=b")) == ("/", "/nodes?a=b")
+
+
+async def test_an_invitation_and_a_session_end_at_their_time(routed: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await log_in(routed, "ada", "admin")
+    (link,) = re.findall(r"/invite/[\w-]+", await routed.post("/users", name="ann", role="viewer"))
+    begun = time.time()
+    monkeypatch.setattr(SystemClock, "now", lambda _: begun + 3500)
+    assert "Welcome, ann" in await routed.get(link)
+    monkeypatch.setattr(SystemClock, "now", lambda _: begun + 29 * 86400)
+    assert "has expired. You are logged in as ada" in await routed.get(link)
+    monkeypatch.setattr(SystemClock, "now", lambda _: begun + 31 * 86400)
+    assert "Log in to flota" in await routed.get("/", 401)

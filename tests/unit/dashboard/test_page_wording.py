@@ -1,0 +1,93 @@
+"""Messages name the page's controls, and ports are links."""
+
+import html
+import re
+from pathlib import Path
+
+import pytest
+
+from flota.dashboard import page_wording
+from flota.dashboard.addresses import ports_of
+from flota.dashboard.cluster import Tables
+from flota.dashboard.page_wording import for_page
+from flota.specs.stack_releases import ways_out
+from flota.v1.objects_pb2 import Node, Service, Task
+from tests.unit.cli.stacks import QUICK
+from tests.unit.dashboard.conftest import Site
+
+ROOT = Path(__file__).parents[3]
+
+
+async def test_a_plan_names_the_checkbox_that_is_on_its_page(site: Site) -> None:
+    await site.deploy(QUICK + "services: {web: {<<: *quick, image: web}, db: {<<: *quick, image: db}}")
+    text = QUICK + "services: {web: {<<: *quick, image: web, command: rm --prune}}"
+    page = html.unescape(await site.post("/plan", name="shop", text=text))
+    (label,) = re.findall("the checkbox “(.*?)” removes it", page)
+    assert f'value="1"> {label}</label>' in page
+    assert "--prune removes" not in page
+    assert re.search("<ins>.*--prune", page), "the user's own text stays"
+
+
+async def test_a_refusal_names_a_button(site: Site) -> None:
+    assert "use “Invite” to add a user" in await site.post("/users", name="ann")
+
+
+def test_a_command_with_a_button_becomes_that_button() -> None:
+    assert [for_page(str(way)).partition(": ")[2] for way in ways_out("shop")] == [
+        "press “Promote” on the stack's page",
+        "press “Abort” on the stack's page",
+    ]
+    assert for_page("run: flota volume move data w1") == "run: flota volume move data w1"
+
+
+def test_every_phrase_is_still_in_a_message() -> None:
+    folders = ("manager", "stacks", "flota/specs", "flota/client")
+    source = "".join(path.read_text() for folder in folders for path in (ROOT / folder).rglob("*.py"))
+    joined = re.sub(r'"\n\s*f?"', "", source)
+    assert [phrase for phrase in page_wording._PHRASES if phrase not in joined] == []
+
+
+async def test_a_published_port_is_a_link_on_every_page(site: Site) -> None:
+    await site.deploy(QUICK + "services: {web: {<<: *quick, image: web, ports: ['8080:80', '53:53/udp']}}")
+    for node in site.cluster.tables.nodes.values():
+        node.status.address = "10.0.0.1"
+    for path in ("/services", "/services/shop_web", "/stacks/shop"):
+        page = await site.shows(path, "53/udp")
+        assert re.findall(r'href="(http[^"]+)"[^>]*>([^<]+)', page) == [("http://10.0.0.1:8080/", "*:8080-&gt;80/tcp")]
+
+
+@pytest.mark.parametrize(
+    ("address", "port", "url"),
+    [
+        ("fd00::1", {}, "http://[fd00::1]:8080/"),
+        # The cookie of a local dashboard would go to 127.0.0.1.
+        ("127.0.0.1", {}, "http://localhost:8080/"),
+        ("10.0.0.1", {"target_port": 443}, "https://10.0.0.1:8080/"),
+        ("10.0.0.1", {"host_address": "10.9.9.9"}, "http://10.9.9.9:8080/"),
+        ("10.0.0.1", {"interface": "wg0"}, ""),
+        ("10.0.0.1", {"publish_mode": "PUBLISH_MODE_HOST"}, "http://10.0.0.2:8080/"),
+    ],
+)
+def test_a_ports_link_leads_to_a_node_that_answers_there(address: str, port: dict, url: str) -> None:
+    tables, ports = Tables(), [{"published_port": 8080, "target_port": 80} | port]
+    for id, role, state, at in (
+        ("m0", "MANAGER", "DOWN", "10.0.0.3"),
+        ("w1", "WORKER", "READY", "10.0.0.2"),
+        ("m1", "MANAGER", "READY", address),
+    ):
+        tables.put(
+            "node", Node(id=id, role=f"NODE_ROLE_{role}", status={"state": f"NODE_STATE_{state}", "address": at})
+        )
+    status = {"state": "TASK_STATE_RUNNING", "ports": {"ports": ports}}
+    tables.put("task", Task(id="t", service_id="s", node_id="w1", status=status))
+    service = Service(id="s", endpoint={"ports": ports}, spec={"endpoint": {"ports": ports}})
+    assert [one.url for one in ports_of(service, tables)] == [url]
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_the_log_of_a_held_release_names_abort_only_if_the_page_has_it(site: Site, is_first: bool) -> None:
+    if not is_first:
+        await site.deploy(QUICK + "services: {web: {<<: *quick, image: web}}")
+    await site.deploy(QUICK + "services: {web: {<<: *quick, image: crash}}", fails=True)
+    page = await site.shows("/stacks/shop", ">held<")
+    assert ("press “Abort”" in page) == (">Abort</button>" in page.partition('id="release"')[2]) != is_first
