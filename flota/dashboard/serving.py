@@ -293,7 +293,10 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
         return _failed(request, 413, "Request too large", why)
     except web.HTTPClientError as error:
         title = "Not found" if error.status == 404 else "Request refused"
-        return _failed(request, error.status, title, error.text or "", await unsent(request))
+        # Another site's form is refused before its session is known, and must not put its text on this page.
+        return _failed(
+            request, error.status, title, error.text or "", await unsent(request) if VISITOR in request else {}
+        )
 
 
 def _failed(request: web.Request, status: int, title: str, text: str, form: Mapping[str, str] = {}) -> web.Response:
