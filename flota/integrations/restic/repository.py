@@ -106,11 +106,13 @@ class Repository:
     async def _locks(self, ids: Iterable[str]) -> list[Any]:
         return [parsed(await self.read("cat", "lock", id)) for id in ids]
 
-    async def save(self, source: Path | int, snapshot: BackupSnapshot, scheduled_by: str, live: bool = False) -> str:
+    async def save(
+        self, source: Path | int, snapshot: BackupSnapshot, scheduled_by: str, live: bool = False, force: bool = False
+    ) -> str:
         """Back up a directory, or the swarm's file from a descriptor. Sets the id of `snapshot`; returns a warning.
 
         A snapshot with unreadable files is removed. With `live` it stays, unless the disk has failed: files may vanish
-        from a directory in use.
+        from a directory in use. With `force`, restic reads no earlier snapshot.
         """
         command = [
             "backup",
@@ -120,6 +122,7 @@ class Repository:
             "--tag",
             ",".join(tags_of(snapshot, scheduled_by)),
         ]
+        command += ["--force"] if force else []
         if isinstance(source, Path):
             # Pass the directory by name: with ".", its own owner and mode would be lost.
             command += ["--one-file-system", "--", source.name]
@@ -140,6 +143,9 @@ class Repository:
             await self.run(["forget", "--quiet", "--", snapshot.id], STALL_TIMEOUT)
             if unreadable and isinstance(source, Path):
                 raise program.UnreadableSource([_path_below(source, path) for path in unreadable])
+            if isinstance(source, Path) and not force:
+                # restic reports a damaged directory of the parent snapshot as it does an unreadable file.
+                return await self.save(source, snapshot, scheduled_by, force=True)
             raise ResticError(warning)
         return warning
 

@@ -148,6 +148,15 @@ async def test_a_failed_backup_leaves_no_snapshot_and_the_next_has_its_changes(n
 
 
 @pytest.mark.needs("restic")
+async def test_a_backup_succeeds_if_the_target_has_lost_the_data_of_the_previous_one(node):
+    await node.back_up()
+    for path in (*node.state.glob("nas/volumes/data/index/*"), *node.state.glob("nas/volumes/data/data/*/*")):
+        path.unlink()
+    await node.back_up()
+    assert len(await Repository(node.access("nas")).snapshots()) == 2
+
+
+@pytest.mark.needs("restic")
 async def test_a_backup_succeeds_if_the_disk_has_no_room_for_the_index(node, monkeypatch):
     def take_to_a_full_disk(mirror, snapshot):
         (index := snapshot.with_name(INDEX)).unlink()
