@@ -187,7 +187,12 @@ OPERATIONS = (
             "client.services.get('box').update(labels={'n': str(number)})",
         ),
     ),
-    Operation("`stack deploy`, unchanged", _SERVICES, _commands(f"{_DEPLOY} --detach -c app.yml app"), repeats=True),
+    Operation(
+        "`stack deploy`, unchanged",
+        Size(f.SERVICES, "services", (f.stopped_stack,)),
+        _commands(f"{_DEPLOY} --detach -c stopped.yml own", docker=f"{_DEPLOY} --detach -c stopped.yml dockers"),
+        repeats=True,
+    ),
     Operation(
         "`stack deploy` after one changed project file",
         Size(f.PROJECT_FILES, "files", (f.project,)),

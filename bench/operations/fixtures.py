@@ -15,6 +15,7 @@ MEGABYTES, LINES, COPIED_FILES, PROJECT_FILES, VOLUME_FILES = 5, 10_000, 200, 1_
 # Without these, most of a change's time would be spent in waiting.
 QUICK = "--quiet --no-resolve-image --update-monitor 1ms --stop-grace-period 0s"
 _LIMIT = 900
+_SETTINGS: dict[str, object] = {"environment": {f"SETTING_{number}": f"value {number}" for number in range(10)}}
 _FILE_BYTES, _IN_DIRECTORY = 2048, 100
 
 
@@ -45,10 +46,15 @@ def _write_stack(file: Path, services: dict[str, dict[str, object]]) -> None:
 def stack(scene: Scene) -> None:
     """The stack `app`, whose services have one task each."""
     count = SERVICES * scene.scale
-    environment = {f"SETTING_{number}": f"value {number}" for number in range(10)}
-    _write_stack(scene.folder / "app.yml", {f"s{number}": {"environment": environment} for number in range(count)})
+    _write_stack(scene.folder / "app.yml", {f"s{number}": _SETTINGS for number in range(count)})
     scene.run("$cli stack deploy --detach --resolve-image never -c app.yml app")
     _wait_for("the stack's containers", lambda: len(scene.api.containers(filters={"name": "app_"})) >= count)
+
+
+def stopped_stack(scene: Scene) -> None:
+    """The file stopped.yml, whose services have no tasks, so that each client can have its own stack of it."""
+    service = _SETTINGS | {"deploy": {"replicas": 0}}
+    _write_stack(scene.folder / "stopped.yml", {f"s{number}": service for number in range(SERVICES * scene.scale)})
 
 
 def objects(scene: Scene) -> None:
