@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.model.image_references import ImageReference
 from flota.rpc.errors import InvalidArgument
 from flota.specs.rules.images import same_registry
@@ -145,8 +146,9 @@ class ImageCalls(EventSource):
 
     async def SaveImage(self, request: SaveImageRequest, context: Any) -> AsyncIterator[SaveImageMessage]:
         """Raises ImageNotFound, FailedPrecondition (the image's original tar cannot be recreated)."""
-        async for part in self.image_store.save(list(request.references)):
-            yield SaveImageMessage(data=part)
+        with reusing_large_blocks():
+            async for part in self.image_store.save(list(request.references)):
+                yield SaveImageMessage(data=part)
 
     async def InspectImage(self, request: InspectImageRequest, context: Any) -> InspectImageResponse:
         """Raises ImageNotFound."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO, cast
 
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.worker.images.compression import HEAD_SIZE, is_compressed, plain
 from flota.worker.images.contents import Extent
 
@@ -21,8 +22,9 @@ async def receive(data: AsyncIterator[bytes], directory: Path, threads: Executor
     loop = asyncio.get_running_loop()
     file = await loop.run_in_executor(threads, new_file, directory)
     try:
-        async for part in data:
-            await loop.run_in_executor(threads, _write, file, part)
+        with reusing_large_blocks():
+            async for part in data:
+                await loop.run_in_executor(threads, _write, file, part)
     except BaseException:
         file.close()
         raise

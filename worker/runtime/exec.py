@@ -39,7 +39,8 @@ from flota.worker.runtime import console_socket, process_tree, processes
 from flota.worker.runtime.container import ContainerError
 
 STDOUT, STDERR = 1, 2
-_CHUNK = 32 << 10
+# The most bytes in one message. Each message has a cost in every process that relays it.
+_CHUNK = 120 << 10
 # The output buffer's size in chunks after the command has exited. It exceeds what the two PTYs can hold.
 _LAST_CHUNKS = 256
 _START_LIMIT = 30.0
@@ -388,6 +389,10 @@ def _with_pipes(command: Sequence[str], stdin: bool, quiet: bool) -> Command:
         if descriptor is not None:
             os.set_blocking(descriptor, False)
             processes.open_to_all(descriptor)
+    if output_end is not None:
+        # A default pipe holds only half a chunk. The kernel may refuse, because it limits the memory of all pipes.
+        with suppress(OSError):
+            fcntl.fcntl(output_end, fcntl.F_SETPIPE_SZ, _CHUNK)
     return Command(process, False, -1 if given is None else given, outputs)
 
 

@@ -16,7 +16,8 @@ from contextlib import contextmanager
 from flota.cli.failures import BadFlag
 from flota.specs.syntax.detach_keys import keys_of
 
-_PIECE = 16 << 10
+# Large, because each message has a cost in every process that relays it, but below the size that malloc maps anew.
+_PIECE = 120 << 10
 
 
 def detach_keys(text: str) -> bytes:
