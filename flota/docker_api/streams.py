@@ -21,6 +21,7 @@ import structlog
 from aiohttp import web
 
 from flota.base.backoff import Backoff
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.docker_api.failures import failure_of
 from flota.docker_api.http import Call
 from flota.rpc.errors import FlotaError
@@ -88,10 +89,11 @@ async def passed_on(call: Call, going: Any, content_type: str) -> web.StreamResp
     parts = aiter(going)
     try:
         part = await anext(parts, None)
-        async with Streaming(call, content_type) as out:
-            while part is not None:
-                await out.write(part.data)
-                part = await anext(parts, None)
+        with reusing_large_blocks():
+            async with Streaming(call, content_type) as out:
+                while part is not None:
+                    await out.write(part.data)
+                    part = await anext(parts, None)
         return out.response
     finally:
         going.cancel()

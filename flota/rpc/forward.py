@@ -42,7 +42,10 @@ _FORWARDED_KEYS = (REQUEST_ID_KEY, CONSISTENCY_KEY, IDEMPOTENCY_KEY, WORKLOAD_KE
 DROPPED = "the called manager is no longer the leader: try again"
 
 # The calls whose streams carry gigabytes in large messages.
-_ARCHIVE_CALLS = ("/ImportVolume", "/ExportVolume", "/Copy", "/ReadArchive", "/WriteArchive")
+_ARCHIVE_CALLS = (
+    *("/ImportVolume", "/ExportVolume", "/Copy", "/ReadArchive", "/WriteArchive"),
+    *("/LoadImage", "/ImportImage", "/SaveImage"),
+)
 
 RENEWED = "this manager's certificate was replaced while it asked the leader: try again"
 

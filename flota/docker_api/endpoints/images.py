@@ -9,6 +9,7 @@ import grpc
 import grpc.aio
 from aiohttp import web
 
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.docker_api import deploy_progress, local_containers, selection
 from flota.docker_api.failures import HttpFailure, failure_of
 from flota.docker_api.http import Call, Route, answer, nothing
@@ -110,7 +111,8 @@ async def _import(call: Call) -> web.StreamResponse:
         async for data in call.upload():
             yield ImportImageRequest(data=data)
 
-    made = await call.backend.agent.ImportImage(parts())
+    with reusing_large_blocks():
+        made = await call.backend.agent.ImportImage(parts())
     async with Streaming(call, "application/json", reports_errors=True) as out:
         await out.line({"status": made.image.id})
     return out.response
@@ -228,8 +230,10 @@ async def load(call: Call) -> web.StreamResponse:
             yield LoadImageRequest(data=data)
 
     loading = call.backend.agent.LoadImage(parts())
+    with reusing_large_blocks():
+        code = await loading.code()
     # As in Docker, a corrupt archive is reported in the response stream. Other errors get their own HTTP status.
-    if await loading.code() not in (grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT):
+    if code not in (grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT):
         await loading
     async with Streaming(call, "application/json", reports_errors=True) as out:
         loaded = await loading

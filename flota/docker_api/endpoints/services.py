@@ -48,8 +48,8 @@ async def ls(call: Call) -> web.StreamResponse:
         statuses = {each.service_id: each for each in counted.statuses}
     else:
         answered = await control.ListServices(ListServicesRequest())
-    found, network = [], await _default_network(call, answered.services)
     selected = list(select(SERVICES, wanted, answered.services, Service()))
+    found, network = [], await _hidden_network(call, selected)
     if deploy_progress.stacks_in(wanted.get("label")):
         deploy_progress.on_service_list(call, selected)
     for service in selected:
@@ -68,17 +68,17 @@ async def inspect(call: Call) -> web.StreamResponse:
     await deploy_progress.on_inspection(call)
     request = GetServiceRequest(service_id=call.name())
     found = await call.backend.control.GetService(request)
-    network = await _default_network(call, [found.service])
+    network = await _hidden_network(call, [found.service])
     return answer(_shown(found.service, network, defaults=call.flag("insertDefaults")))
 
 
-async def _default_network(call: Call, services: Iterable[Service]) -> str:
-    """Return the default network's id, or "" if no Docker client wrote the spec of any of the `services`.
+async def _hidden_network(call: Call, services: Iterable[Service]) -> str:
+    """Return the default network's id if it may have been added implicitly to any of the `services`, or else ""."""
+    is_needed = any(original_spec.may_hide_network(service.as_given) for service in services)
+    return await _default_network(call) if is_needed else ""
 
-    The id is needed only to hide the implicitly added network in such specs.
-    """
-    if not any(service.as_given for service in services):
-        return ""
+
+async def _default_network(call: Call) -> str:
     networks = (await call.backend.control.ListNetworks(ListNetworksRequest())).networks
     return next((one.id for one in networks if one.spec.annotations.name == DEFAULT_NETWORK), "")
 
@@ -95,7 +95,7 @@ async def _stay_on_default_network(call: Call, asked: ServiceSpec, stored: Servi
     first = next((one.target for one in stored.spec.task.networks), "")
     if "Networks" in _shown(stored, first, defaults=False)["Spec"]["TaskTemplate"]:
         return []
-    default = await _default_network(call, [stored])
+    default = await _default_network(call) if stored.as_given else ""
     if (
         not default
         or first not in ("", default)

@@ -83,6 +83,14 @@ def restore(shown: Json, as_given: bytes, *, defaults: bool, default_network: st
         _add(mount, values, _OF_MOUNT)
 
 
+def may_hide_network(as_given: bytes) -> bool:
+    """Whether `restore` has a use for the default network's id, because the request has named no network."""
+    try:
+        return Fields(json.loads(as_given or b"{}")).raw("networks") is False
+    except (ValueError, RecursionError, InvalidArgument):
+        return False
+
+
 def _unstored(given: Fields, known: dict[str, tuple[Any, ...]]) -> Json:
     return {path: value for path, values in known.items() if (value := _value(given, path)) in values}
 
