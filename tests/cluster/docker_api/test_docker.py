@@ -394,3 +394,26 @@ def test_the_docker_api_server_is_restarted_after_a_crash(client: Any, swarm: La
             return False
 
     wait_until(answers, "an answer")
+
+
+@together
+def test_a_tasks_container_is_found_among_others_by_each_of_its_names(client: Any) -> None:
+    for service in ("first", "second"):
+        client.services.create("busybox", ["sleep", "1000"], name=service, init=True)
+    wait_until(lambda: len(client.api.containers()) == 2, "two containers")
+    for one in client.api.containers():
+        name = one["Names"][0]
+        for word in (one["Id"], one["Id"][:12], name, name[1:], name[1:].rpartition(".")[0]):
+            assert client.api.inspect_container(word)["Id"] == one["Id"]
+    for word in ("first", "first.2", "0" * 64):
+        with pytest.raises(NotFound):
+            client.api.inspect_container(word)
+
+
+@together
+def test_an_inspected_container_has_the_directory_of_its_volume(client: Any) -> None:
+    container = client.containers.create("busybox", volumes=["mounted:/data"])
+    volume = client.volumes.get("mounted")
+    assert [mount["Source"] for mount in container.attrs["Mounts"]] == [volume.attrs["Mountpoint"]]
+    container.remove()
+    volume.remove()
