@@ -21,6 +21,7 @@ import structlog
 from flota.base import conditions
 from flota.base.background import cancel, essential, lasting
 from flota.base.processes import memory_budgets
+from flota.model.ids import container_id
 from flota.model.task_states import task_name
 from flota.overlay import Network
 from flota.overlay.dns.standby_launcher import StandbyLauncher
@@ -162,7 +163,8 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, LogCalls, AgentServicer):
 
     async def ListTasks(self, request: ListLocalTasksRequest, context: Any) -> ListLocalTasksResponse:
         """Never fails; empty on a machine in no cluster."""
-        return ListLocalTasksResponse(tasks=self._worker.tasks(), containers=self._worker.containers())
+        tasks = self._worker.tasks(request.container)
+        return ListLocalTasksResponse(tasks=tasks, containers=self._worker.containers(tasks))
 
     async def WatchSession(self, request: WatchSessionRequest, context: Any) -> AsyncIterator[SessionMessage]:
         """Stream the latest session message and each new one until cancelled. Sends nothing outside a cluster."""
@@ -565,10 +567,15 @@ class Worker:
             round_trip_ms=round(1000 * session.round_trip) if session is not None and session.connected else 0,
         )
 
-    def tasks(self) -> list[Task]:
-        """Return this machine's tasks with templates expanded, their observed status, and no registry credentials."""
+    def tasks(self, container: str = "") -> list[Task]:
+        """Return this machine's tasks with templates expanded, their observed status, and no registry credentials.
+
+        `container` selects tasks by their name, or by a prefix of their container's id.
+        """
         shown = []
         for task in self._tasks.all():
+            if container and container != task_name(task) and not container_id(task.id).startswith(container):
+                continue
             copy = as_it_runs(task, self._node)
             copy.spec.container.registry_auth = ""
             if (status := self._tasks.status(task.id)) is not None:
@@ -576,7 +583,7 @@ class Worker:
             shown.append(copy)
         return shown
 
-    def containers(self) -> dict[str, LocalContainer]:
+    def containers(self, tasks: list[Task]) -> dict[str, LocalContainer]:
         """Return local details of the tasks' containers, by task ID."""
         return {
             task.id: LocalContainer(
@@ -585,7 +592,7 @@ class Worker:
                 health=self._tasks.health(task.id),
                 paused=self._runtime.is_paused(task.id),
             )
-            for task in self._tasks.all()
+            for task in tasks
         }
 
     async def remove_all(self, kill: bool, force: bool = False) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -44,9 +44,12 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import ContainerHealth
 
 
-async def all_of(call: Call) -> list[Local]:
-    """Return all local containers: those of tasks (running or exited) and standalone containers."""
-    response = await call.backend.agent.ListTasks(ListLocalTasksRequest())
+async def all_of(call: Call, wanted: str = "") -> list[Local]:
+    """Return all local containers: those of tasks (running or exited) and standalone containers.
+
+    With `wanted`, tasks that `pick` would not select by that word may be left out.
+    """
+    response = await call.backend.agent.ListTasks(ListLocalTasksRequest(container=wanted.removeprefix("/")))
     known = response.containers
     others = await call.backend.containers.ListContainers(ListContainersRequest())
     removed = set(others.removed_tasks)
@@ -68,18 +71,17 @@ def _local(task: Task, plain: PlainContainer | None, known: LocalContainer | Pla
 
 
 async def find(call: Call, wanted: str) -> Local:
-    """Find a container by id, name or id prefix. Raises NotFound, or InvalidArgument if several match."""
-    return await find_among(call, await all_of(call), wanted)
+    """Find a container by id, name or id prefix. Raises NotFound, or InvalidArgument if several match.
 
-
-async def find_among(call: Call, existing: Sequence[Local], wanted: str) -> Local:
-    """Like `pick`, but a task's container is also found by names such as SERVICE.SLOT."""
+    A task's container is also found by names such as SERVICE.SLOT.
+    """
     try:
-        return pick(existing, wanted)
+        return pick(await all_of(call, wanted), wanted)
     except NotFound:
         # `docker inspect` asks for a container first, so a service's name or a task's id must not find one.
         if "." not in wanted:
             raise
+        existing = await all_of(call)
         hostname = (await call.backend.local.Info(InfoRequest())).description.hostname
         with suppress(BadTaskName):
             match = TaskResolver.of_node((one.task for one in existing), hostname).resolve(wanted)

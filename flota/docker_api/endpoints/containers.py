@@ -37,6 +37,7 @@ from flota.v1.containers_pb2 import (
 from flota.v1.local_pb2 import ListVolumesRequest
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.tasks_pb2 import SignalTaskRequest, TopRequest
+from flota.v1.types_pb2 import Mount
 
 # A filter value that matches nothing, for `ancestor` and `id` filters without a match.
 _NONE = "none"
@@ -120,24 +121,25 @@ async def _is_based_on(call: Call, image_id: str, ancestors: list[str]) -> bool:
 
 async def inspect(call: Call) -> web.StreamResponse:
     """Inspect a container."""
-    existing = await local_containers.all_of(call)
-    local = await local_containers.find_among(call, existing, call.name())
+    local = await local_containers.find(call, call.name())
     image = await local_containers.image_of(call, local)
-    places = await _places(call)
+    places = await _places(call, local.task)
     sizes = (await local_containers.sizes(call))(local) if call.flag("size") else {}
     shown = inspected(local, await local_containers.networks(call), image, places) | sizes
-    shown = with_links(shown, local, {one.task.id: task_name(one.task) for one in existing})
+    others = await local_containers.all_of(call) if local.plain is not None and local.plain.links else []
+    shown = with_links(shown, local, {one.task.id: task_name(one.task) for one in others})
     await call.backend.hide_passwords(driver_options(shown["HostConfig"]))
     return answer(without_own_alias(shown) if call.version >= (1, 45) else shown)
 
 
-async def _places(call: Call) -> dict[str, str]:
-    """Return volume mount points by name.
+async def _places(call: Call, task: Task) -> dict[str, str]:
+    """Return the mount points of the task's volumes by name.
 
     The result is empty for viewers. They may not list volumes.
     """
+    names = [mount.source for mount in task.spec.container.mounts if mount.type == Mount.TYPE_VOLUME]
     try:
-        volumes = (await call.backend.agent.ListVolumes(ListVolumesRequest())).volumes
+        volumes = (await call.backend.agent.ListVolumes(ListVolumesRequest(names=names))).volumes if names else ()
     except grpc.aio.AioRpcError as error:
         if error.code() != grpc.StatusCode.PERMISSION_DENIED:
             raise

@@ -2843,12 +2843,17 @@ Global___GetSignaturesResponse: _TypeAlias = GetSignaturesResponse  # noqa: Y015
 class ListLocalTasksRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    CONTAINER_FIELD_NUMBER: _builtins.int
+    container: _builtins.str
+    """If set, other tasks than those with this name, or whose container's id begins so, may be left out."""
     def __init__(
         self,
+        *,
+        container: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container", b"container"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
