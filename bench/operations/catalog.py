@@ -36,7 +36,8 @@ class Operation(NamedTuple):
     before: str = ""
     # Whether an untimed run comes first, because the operation is a repetition.
     repeats: bool = False
-    counts_daemons: bool = True
+    # The interface for which only the command's own time counts.
+    without_daemons: str = ""
 
 
 def _commands(arguments: str, *, docker: str = "") -> dict[str, str]:
@@ -205,12 +206,13 @@ OPERATIONS = (
         Size(f.VOLUME_FILES, "files", (f.volume,)),
         {COMMAND: "flota volume backup create --to disk files", PEER: "restic backup $files"},
         repeats=True,
+        without_daemons=PEER,
     ),
     Operation(
         "waiting for a job, the command alone",
         Size(_JOB_TASKS, "tasks", ()),
         {COMMAND: f"flota {_JOB} busybox true"},
         before=_remove("service", "job"),
-        counts_daemons=False,
+        without_daemons=COMMAND,
     ),
 )

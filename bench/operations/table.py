@@ -17,7 +17,7 @@ def key(side: str, operation: Operation, interface: str, scale: int) -> str:
 def _seconds(figures: Figures, side: str, operation: Operation, interface: str) -> list[float | None]:
     """Return a figure for each scale, or None where none was measured."""
     found = (figures.get(key(side, operation, interface, scale)) for scale in SCALES)
-    return [one and one[0] + one[1] * operation.counts_daemons for one in found]
+    return [one and (one[0] if interface == operation.without_daemons else sum(one)) for one in found]
 
 
 def _cell(seconds: list[float | None]) -> str:
