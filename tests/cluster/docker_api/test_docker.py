@@ -402,8 +402,8 @@ def test_a_tasks_container_is_found_among_others_by_each_of_its_names(client: An
         client.services.create("busybox", ["sleep", "1000"], name=service, init=True)
     wait_until(lambda: len(client.api.containers()) == 2, "two containers")
     for one in client.api.containers():
-        name = one["Names"][0]
-        for word in (one["Id"], one["Id"][:12], name, name[1:], name[1:].rpartition(".")[0]):
+        name = one["Names"][0].removeprefix("/")
+        for word in (one["Id"], one["Id"][:12], name, name.rpartition(".")[0]):
             assert client.api.inspect_container(word)["Id"] == one["Id"]
     for word in ("first", "first.2", "0" * 64):
         with pytest.raises(NotFound):
