@@ -60,6 +60,7 @@ class ImageHolders:
         self._bases = Counter[tuple[str, str]]()
         # Number of reports and node removals so far.
         self.changes = 0
+        self.on_change: Callable[[], None] = lambda: None
         self._claims = LayerClaims()
 
     def put(self, node_id: str, held: HeldImages) -> None:
@@ -68,6 +69,7 @@ class ImageHolders:
         self._forget(node_id)
         self._reports[node_id] = held
         self.changes += 1
+        self.on_change()
         for image in held.images:
             self._images[image.id] = image
             self._by_id.setdefault(image.id, set()).add(node_id)

@@ -23,6 +23,11 @@ class OnlyCopies:
         # The time since which each service's stored value has been out of date.
         self._differing: dict[str, float] = {}
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether a later call of `store` may write, even if nothing changes."""
+        return bool(self._differing)
+
     async def store(self, found: Mapping[str, str], copied: Set[str]) -> None:
         """Store the single-copy images in their services. `found` maps each image reference to its node's hostname.
 

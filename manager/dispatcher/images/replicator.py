@@ -24,7 +24,7 @@ from flota.manager.dispatcher.images.needed import NeededImages, Use
 from flota.manager.dispatcher.images.only_copies import OnlyCopies
 from flota.manager.dispatcher.images.service_copies import MissingCopy, missing_copies, only_holder, standbys
 from flota.manager.operations.image_pins import Registry
-from flota.manager.store import Store
+from flota.manager.store import Store, WatchClosed
 from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import node_fits, placement_selects
@@ -36,7 +36,7 @@ from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeRole, NodeState
 
 _log = structlog.get_logger("dispatcher")
-# Seconds between iterations.
+# The least seconds between iterations.
 _PERIOD = 2.0
 # Seconds to wait for the nodes' image reports, both after becoming leader and after a node has made a copy.
 _REPORTED_AFTER = 5.0
@@ -99,12 +99,32 @@ class ImageReplicator:
     async def run(self) -> None:
         """Runs until cancelled."""
         await asyncio.sleep(_REPORTED_AFTER)
+        changed = asyncio.Event()
         async with TaskGroup() as group:
+            group.create_task(self._watch_store(changed))
             while True:
+                changed.clear()
+                was_busy = self._is_busy()
                 if (holders := self._holders()) is not None:
+                    holders.on_change = changed.set
                     await self._check_services(holders, group)
                     await self._round(holders, group)
+                is_settled = holders is not None and not was_busy and not self._is_busy()
                 await asyncio.sleep(aligned(_PERIOD))
+                if is_settled and holders is self._holders():
+                    await changed.wait()
+
+    def _is_busy(self) -> bool:
+        return bool(self._copying or self._failed) or self._only_copies.is_pending
+
+    async def _watch_store(self, changed: asyncio.Event) -> None:
+        while True:
+            with suppress(WatchClosed), self._store.watch() as changes:
+                while True:
+                    await changes.next()
+                    changes.take()
+                    changed.set()
+            changed.set()
 
     async def _check_services(self, holders: ImageHolders, group: TaskGroup) -> None:
         """Check new claims to private images, and start the missing copies of each service's images."""
