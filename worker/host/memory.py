@@ -1,15 +1,18 @@
 """Keeps one container's memory use from harming the node and the other containers.
 
-Once a second, MemoryGuard sets the containers' total limit to the node's memory minus the system reserve. It also
+MemoryGuard sets the containers' total limit to the node's memory minus the system reserve. It also
 protects their reservations, and updates their OOM scores from their current usage (runtime/oom_order.py). Only the
 kernel kills processes. Every few seconds it also measures the containers, for the scheduler's ranking of nodes.
+
+It checks once a second while a setting depends on the containers' usage. Otherwise it waits for a container to change.
 """
 
 import asyncio
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import structlog
@@ -26,6 +29,8 @@ from flota.worker.runtime.memory_groups import MemoryGroups
 
 _log = structlog.get_logger("memory")
 _INTERVAL = 1.0
+# The most seconds between checks, which also follow the node's memory and its role.
+_MAX_INTERVAL = 5.0
 # Containers are measured at most every _SAMPLE_INTERVAL seconds, and _SAMPLES_PER_SECOND of them on average.
 _SAMPLE_INTERVAL = 3.0
 _SAMPLES_PER_SECOND = 2
@@ -65,12 +70,18 @@ class MemoryGuard:
         self._scores: dict[str, int] = {}
         self._sample: dict[str, int] | None = None
         self._sample_at = 0.0
+        self._is_settled = False
 
-    async def run(self) -> None:
-        """Runs until cancelled. Raises OSError."""
+    async def run(self, until_changed: Callable[[], Awaitable[None]]) -> None:
+        """Run until cancelled. `until_changed` waits for a change of a container. Raises OSError."""
         while True:
             await asyncio.to_thread(self.adjust, self._running(), is_manager=self._is_manager())
-            await asyncio.sleep(aligned(_INTERVAL))
+            idle = min(max(self._sample_at - time.monotonic(), 0) + _INTERVAL, _MAX_INTERVAL)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(aligned(idle)):
+                    if self._is_settled:
+                        await until_changed()
+                    await asyncio.sleep(aligned(_INTERVAL))
 
     def adjust(self, tasks: Sequence[Task], *, is_manager: bool) -> None:
         """Update the OOM scores, the total limit and the protection once. Blocks. Raises OSError."""
@@ -87,6 +98,9 @@ class MemoryGuard:
         if was_limited and not self._is_limited:
             _log.warning("containers use the system's reserve, and are limited once they use less", limit=limit)
         self._groups.protect_all(min(limit, sum(container.reserved for container in containers)))
+        self._is_settled = self._is_limited and not any(
+            one.reserved or one.swap or (one.given_score >= 0 and one.task_id not in self._scores) for one in containers
+        )
 
     def take_sample(self) -> dict[str, int] | None:
         """Return the bytes that each container uses, or None if nothing was measured since the last call."""

@@ -1,12 +1,15 @@
 """The containers' common memory limit and their OOM order, on plain files in the formats of cgroup v1 and v2."""
 
+import asyncio
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from flota.base.background import cancel
 from flota.specs.node_memory import system_reserve
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount, NodePressure
@@ -14,6 +17,7 @@ from flota.worker.agent.node_pressure import Gauge
 from flota.worker.host import memory
 from flota.worker.host.memory import MemoryGuard
 from flota.worker.runtime.memory_groups import MemoryGroups, Shortage
+from tests.simulation.scenes import on_virtual_time
 from tests.unit.worker.runtime.bundles import MACHINE
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -202,3 +206,29 @@ def test_the_largest_user_is_the_one_furthest_above_its_reservation(kernel: Kern
     assert guard.largest_user() == "web.1 uses 300MiB"
     kernel.use("web", 10 * MIB)
     assert guard.largest_user() == ""
+
+
+@pytest.mark.parametrize(("reserved", "checks"), [(0, 15), (GIB, 60)])
+@on_virtual_time
+async def test_the_guard_checks_each_second_only_if_usage_matters_or_a_container_has_changed(
+    kernel: Kernel, monkeypatch: pytest.MonkeyPatch, reserved: int, checks: int
+) -> None:
+    calls, changed = [], asyncio.Event()
+
+    async def at_once(function, *arguments, **options):
+        calls.append(function(*arguments, **options))
+
+    monkeypatch.setattr(asyncio, "to_thread", at_once)
+    monkeypatch.setattr(memory, "time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
+    kernel.use("web", MIB)
+    guard = MemoryGuard(kernel.groups, lambda: [task("web", reserved)], lambda: False)
+    running = asyncio.create_task(guard.run(changed.wait))
+    await asyncio.sleep(10.5)
+    calls.clear()
+    await asyncio.sleep(60)
+    assert len(calls) == checks
+    calls.clear()
+    changed.set()
+    await asyncio.sleep(1)
+    assert calls
+    await cancel(running)
