@@ -11,4 +11,6 @@ def aligned(pause: float) -> float:
 
     A pause of less than a second ends at a multiple of its own length.
     """
+    if pause <= _TOLERANCE:
+        return pause
     return pause + _TOLERANCE - (asyncio.get_running_loop().time() + pause + _TOLERANCE) % min(pause, 1)
