@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from flota.specs.syntax.yaml_depth import MAX_NODES
+from flota.specs.syntax.yaml_size import MAX_NODES
 from flota.stacks.compose.tree import Place
 from flota.stacks.errors import ComposeError
 

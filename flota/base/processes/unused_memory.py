@@ -14,7 +14,7 @@ from pathlib import Path
 from flota.base.timer_alignment import aligned
 
 # Trim the heap once the process has grown by this many bytes and at least this many are free.
-_MAX_GROWTH = 2 << 20
+_MAX_GROWTH = 512 << 10
 # Collect garbage once Python has allocated _MIN_NEW_BLOCKS more memory blocks. Do not collect above a total of
 # _MAX_BLOCKS, because a collection would block the event loop for too long.
 _MIN_NEW_BLOCKS, _MAX_BLOCKS = 2000, 1_000_000

@@ -9,9 +9,10 @@ from ruamel.yaml import YAML
 from ruamel.yaml.composer import Composer, ComposerError
 from ruamel.yaml.scanner import Scanner, ScannerError
 
+from flota.specs.syntax.yaml_size import MAX_NODES
+
 MAX_DEPTH = 60
 TOO_DEEP = f"it is nested too deeply: at most {MAX_DEPTH} levels are read"
-MAX_NODES = 60_000
 TOO_LARGE = f"it is too large: at most {MAX_NODES:,} keys and values are read"
 
 
