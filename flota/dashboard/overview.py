@@ -98,6 +98,7 @@ class EventLine(NamedTuple):
     text: str
     link: str
     at: float
+    stack: str = ""
 
 
 _TONES = {"failed": "bad", "rejected": "bad", "orphaned": "bad", "running": "ok", "remove": "off"}
@@ -130,7 +131,7 @@ def tell(event: SwarmEvent, nodes: Sequence[str]) -> EventLine | None:
     """One line for an event that happened on `nodes`; None for events that the page omits."""
     attributes = event.attributes
     name = attributes.get("name", "") or event.id[:12]
-    at = seconds_of(event.at)
+    at, stack = seconds_of(event.at), attributes.get("stack", "")
     if event.kind == "task":
         if event.action in ("shutdown", "create", "remove"):
             return None
@@ -143,7 +144,7 @@ def tell(event: SwarmEvent, nodes: Sequence[str]) -> EventLine | None:
         if reason:
             text += f": {brief(reason)}"
         name = name.removesuffix(f".{event.id}")
-        return EventLine(_TONES.get(event.action, ""), name, text, f"/tasks/{event.id}", at)
+        return EventLine(_TONES.get(event.action, ""), name, text, f"/tasks/{event.id}", at, stack)
     if event.kind == "backup":
         text = {"complete": "is backed up", "overdue": "has an overdue backup"}.get(event.action, "was not backed up")
         return EventLine("ok" if event.action == "complete" else "bad", name, text, "/resources/backups", at)
@@ -166,7 +167,7 @@ def tell(event: SwarmEvent, nodes: Sequence[str]) -> EventLine | None:
         return None
     text = ", ".join(changes) if changes else _VERBS.get(event.action, event.action)
     tone = "bad" if attributes.get("state.new") == "down" else _TONES.get(event.action, "")
-    return EventLine(tone, name, brief(text), link, at)
+    return EventLine(tone, name, brief(text), link, at, stack)
 
 
 # --- search -----------------------------------------------------------------------------------------------------------

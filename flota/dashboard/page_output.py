@@ -1,6 +1,7 @@
 """Hides the output of other stacks' programs in the data of a page, as the leader does in its responses.
 
-The dashboard's cache is read with root's rights, and shared by all users. Pure.
+The dashboard's cache is read with root's rights, and shared by all users. A part of the data that quotes an error must
+lie inside something with a `stack`, or that stack's own operators will not see the output. Pure.
 """
 
 import copy
@@ -10,6 +11,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from flota.dashboard.listing import Listing
 from flota.dashboard.rights import Rights
 from flota.stacks.hidden_output import hide_output, quotes_output, stack_named_by, without_output
 
@@ -47,8 +49,9 @@ def _shown(value: Any, rights: Rights, stack: str) -> Any:
     elif isinstance(value, list | tuple):
         if changed := _changes(items := dict(enumerate(value)), rights, stack):
             return getattr(value, "_make", type(value))((items | changed).values())
-    elif dataclasses.is_dataclass(value):
-        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    elif isinstance(value, Listing) or dataclasses.is_dataclass(value):
+        names = ["rows"] if isinstance(value, Listing) else [field.name for field in dataclasses.fields(value)]
+        fields = {name: getattr(value, name) for name in names}
         if changed := _changes(fields, rights, stack):
             value = copy.copy(value)
             for name, part in changed.items():

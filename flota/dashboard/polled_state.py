@@ -43,12 +43,14 @@ class Following(NamedTuple):
     state: str
     note: str
     looked_at: float
+    stack: str
 
 
 def following(stack: FollowedStack) -> Following:
     """Return the display status of a followed stack."""
     status, (state, note) = stack.status, state_of(stack.status)
-    return Following(short(status.commit), _TONES.get(state, "busy"), state, note, seconds_of(status.looked_at))
+    tone = _TONES.get(state, "busy")
+    return Following(short(status.commit), tone, state, note, seconds_of(status.looked_at), stack.name)
 
 
 def web_page_of(url: str) -> str:

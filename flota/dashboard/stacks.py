@@ -110,6 +110,8 @@ async def stack(request: web.Request) -> web.StreamResponse:
         outcomes = [each.outcome for each in revisions]
         if error and outcomes and error[:_COMPARED_LENGTH] in outcomes[0]:
             outcomes[0] = state
+        # A job has run with its user's rights, and prints the logs of failed tasks.
+        lines = job.lines if job and browser_session_of(request).rights.change(name) else ()
         shown_errors = f"{note} {git.note}" if git else note
         return {
             **objects,
@@ -120,7 +122,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
             "status": _status(request, name),
             "problems": problem_list(request, lambda problem: problem.stack == name, shown_errors),
             "sync_question": sync_question(name),
-            "log": [(tone, rest) for tone, text in (job.lines if job else ()) if (rest := _without(error, text))],
+            "log": [(tone, rest) for tone, text in lines if (rest := _without(error, text))],
             "services": services,
             "job": job,
             "release_state": state if note else "",

@@ -61,6 +61,7 @@ class Cell:
     state: str
     hue: int
     service: str
+    stack: str
     node: str
     note: str
     # Unix time of the task's last state change, or of the node's last heartbeat if the node is unreachable.
@@ -366,6 +367,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         state={"unready": "not ready", "silent": "node is unreachable"}.get(style) or state_word_of(task),
         hue=hue,
         service=service.spec.annotations.name,
+        stack=service.spec.annotations.labels.get(NAMESPACE, ""),
         node=task.node_id,
         note=brief(task.status.error) or (waiting_note(task) if style in ("starting", "waiting") else ""),
         since=seconds_of(nodes[task.node_id].status.silent_since if style == "silent" else task.status.timestamp),

@@ -40,6 +40,8 @@ class BackupRow(NamedTuple):
     """The backups of one volume to one target."""
 
     status: BackupStatus
+    # The stack whose output the remark may quote.
+    stack: str
     node: str
     tone: str
     words: str
@@ -182,7 +184,9 @@ def _backup_row(status: BackupStatus, cluster: Watched) -> BackupRow:
     words = "running" if status.running else state(status)
     problems = (problem for problem in cluster.problems if problem.topic == "backup" and status.id in problem.id)
     tone = tone_of(problems, _BACKUP_TONES.get(words, "busy"))
-    return BackupRow(status, _hostname(status.only_node_id, cluster), tone, words)
+    owners = (one.spec.annotations for one in cluster.tables.services.values()) if remark(status) else ()
+    stack = next((one.labels.get(NAMESPACE, "") for one in owners if one.name == status.service), "")
+    return BackupRow(status, stack, _hostname(status.only_node_id, cluster), tone, words)
 
 
 def volume_rows(cluster: Watched) -> list[VolumeRow]:

@@ -4,6 +4,7 @@ import asyncio
 import re
 import time
 from contextlib import AsyncExitStack
+from dataclasses import replace
 
 import grpc
 import pytest
@@ -15,7 +16,7 @@ from yarl import URL
 from flota.client import services
 from flota.client.errors import Refused
 from flota.dashboard import pages
-from flota.dashboard.actions import JOBS, own_path
+from flota.dashboard.actions import JOBS, Job, own_path
 from flota.dashboard.authentication import SESSION_COOKIE
 from flota.dashboard.sign_on import verified
 from flota.manager.access import audit
@@ -23,6 +24,7 @@ from flota.manager.clock import SystemClock
 from flota.specs.dashboard import ROLES, parse_group, rights_of
 from flota.specs.ownership import STACK
 from flota.v1.audit_pb2 import AuditRecord
+from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     GetClusterRequest,
@@ -30,9 +32,11 @@ from flota.v1.control_pb2 import (
     RemoveNetworkRequest,
     RemoveServiceRequest,
 )
+from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Task
 from flota.v1.sessions_pb2 import GetSessionRequest, GetSignOnRequest, OpenSessionRequest
 from flota.v1.specs_pb2 import ServiceSpec, SignOnConfig
+from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.users_pb2 import InviteUserRequest, RemoveUserRequest, UpdateUserRequest
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.logins import log_in
@@ -82,6 +86,36 @@ async def test_pages_show_the_output_in_errors_only_to_those_who_read_the_logs(r
         page = await routed.get(path)
         assert ("post_start failed" in page, "hunter2" in page) == (True, is_shown), path
     assert "hunter2" in task.status.error
+
+
+@pytest.mark.parametrize("stack", ["shop", "bank"])
+async def test_lists_show_the_output_in_errors_only_to_the_operators_of_its_stack(routed: Site, stack) -> None:
+    spec = ServiceSpec(annotations={"name": "shop_db", "labels": {STACK: "shop"}}, task={"container": {"image": "db"}})
+    service = (await routed.cluster.session.control.CreateService(CreateServiceRequest(spec=spec))).service
+    await log_in(routed, "ann", "operator", stack)
+    cluster, error = routed.cluster, "it failed: exit code 1: hunter2"
+    node, running = next(iter(cluster.tables.nodes)), "TASK_STATE_RUNNING"
+    task = Task(id="sick", service_id=service.id, slot=2, node_id=node, desired_state=running)
+    task.MergeFrom(Task(service_annotations=spec.annotations, status={"state": running, "error": error}))
+    cluster.tables.put("task", task)
+    cluster.events.append(SwarmEvent(kind="task", action="failed", attributes={"stack": "shop", "error": error}))
+    git = FollowedStack(name="shop", status={"error": error})
+    backup = BackupStatus(id="1", service="shop_db", volume="data", error=error)
+    cluster.storage = replace(cluster.storage, backups=[backup], followed={"shop": git})
+    cluster.touch()
+    for path in ("/", "/services", "/services/shop_db", "/resources/backups", "/stacks"):
+        quoted = set(re.findall(r"it failed: exit code 1: ([\w()]+)", await routed.get(path), re.IGNORECASE))
+        assert quoted == {"hunter2" if stack == "shop" else "(hidden)"}, path
+
+
+@pytest.mark.parametrize("stack", ["shop", "bank"])
+async def test_the_log_of_a_deploy_is_shown_only_to_the_stacks_operators(routed: Site, stack) -> None:
+    async def work(job: Job) -> None:
+        job.fail("shop_db failed\n  its log says hunter2")
+
+    await routed.server.app[JOBS].start("stack shop", work, routed.cluster.touch).task
+    await log_in(routed, "ann", "operator", stack)
+    assert ("hunter2" in await routed.get("/stacks/shop")) == (stack == "shop")
 
 
 async def test_an_invitation_opens_one_session(routed: Site) -> None:
