@@ -1,12 +1,14 @@
 """Hides a stack's values from users who may not change the stack, and restores them in a spec that is written back.
 
-The values are those of variables, whatever their names, the contents of configs, and commands, into which a file may
-have put a variable. The values of labels are hidden only from users of other stacks: viewers discover services by them.
+The values are those of variables, whatever their names, the contents of configs, commands, into which a file may have
+put a variable, and the password hashes and request headers of routes.
+The values of labels are hidden only from users of other stacks: viewers discover services by them.
 The managers apply this rule to every response (manager/access/redaction.py). Docker's API and the dashboard apply it to
 what they read with root's rights. Pure.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping, MutableSequence
+import json
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping, MutableSequence
 from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
@@ -15,6 +17,7 @@ from flota.model.message_parts import PartFinder
 from flota.model.stack_names import allows
 from flota.specs.ownership import STACK
 from flota.specs.passwords import MASK
+from flota.specs.rules.routes import route_key
 from flota.specs.services.command_lines import HIDDEN
 from flota.stacks.records import from_config, pack, unpack
 from flota.v1.containers_pb2 import PlainContainer
@@ -86,12 +89,19 @@ def restore_values(spec: ServiceSpec, stored: ServiceSpec) -> list[str]:
         else:
             unknown.append(command.place)
     for labels, before in zip(_labels(spec), _labels(stored), strict=True):
-        for name in [name for name in sorted(labels) if labels[name] == MASK]:
-            if name in before:
-                labels[name] = before[name]
-            else:
-                unknown.append(f"label {name}")
+        unknown += [f"label {name}" for name in _restore_entries(labels, before)]
+    # A hidden password hash is not restored: the rules for routes refuse it earlier.
+    headers = {route_key(route): route.request_headers for route in stored.routes}
+    for route in spec.routes:
+        names = _restore_entries(route.request_headers, headers.get(route_key(route), {}))
+        unknown += [f"header {name}" for name in names]
     return unknown
+
+
+def _restore_entries(entries: MutableMapping[str, str], stored: Mapping[str, str]) -> list[str]:
+    hidden = [name for name in sorted(entries) if entries[name] == MASK]
+    entries.update({name: stored[name] for name in hidden if name in stored})
+    return [name for name in hidden if name not in stored]
 
 
 def _restore_variables(container: ContainerSpec, stored: ContainerSpec) -> list[str]:
@@ -174,6 +184,10 @@ def _hide_labels(*all_labels: MutableMapping[str, str]) -> None:
 def _hide_in_spec(spec: ServiceSpec, with_labels: bool) -> None:
     _hide_variables(spec.task.container)
     _hide_commands(_commands(spec))
+    for route in spec.routes:
+        route.users[:] = [f"{user.partition(':')[0]}:{MASK}" for user in route.users]
+        # An empty value removes the header.
+        route.request_headers.update({name: MASK for name, value in route.request_headers.items() if value})
     if with_labels:
         _hide_labels(*_labels(spec))
 
@@ -195,6 +209,12 @@ def _hide_in_service(service: Service, with_labels: bool) -> None:
 
 def _hide_in_container(container: PlainContainer, with_labels: bool) -> None:
     _hide_commands([_Command("", container.prepared.healthcheck, "test")])
+    if container.asked:
+        # `docker inspect` prefers these parts of the request to the task's spec.
+        asked = json.loads(container.asked)
+        for name in ("Cmd", "Healthcheck"):
+            asked.get("Config", {}).pop(name, None)
+        container.asked = json.dumps(asked).encode()
 
 
 def _hide_in_config(spec: ConfigSpec, with_labels: bool) -> None:

@@ -1,5 +1,6 @@
 """Every response that a user can get is redacted. These tests fail for a new message or field that no rule covers."""
 
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -138,6 +139,14 @@ def test_a_containers_health_checks_are_read_like_its_log(may_read) -> None:
     for response in (tasks, ListContainersResponse(containers=[health])):
         hide_container_output(response, lambda stack: may_read)
         assert (CANARY in str(response)) == may_read
+
+
+@pytest.mark.parametrize("may_change", [True, False])
+def test_the_commands_in_a_containers_request_are_hidden(may_change) -> None:
+    asked = {"Config": {"Cmd": [CANARY], "Healthcheck": {"Test": ["CMD-SHELL", CANARY]}, "StdinOnce": True}}
+    response = ListContainersResponse(containers=[{"asked": json.dumps(asked).encode()}])
+    hide_values(response, lambda stack: may_change)
+    assert json.loads(response.containers[0].asked) == (asked if may_change else {"Config": {"StdinOnce": True}})
 
 
 def test_each_field_that_could_hold_values_is_classified() -> None:

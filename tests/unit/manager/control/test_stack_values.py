@@ -218,6 +218,29 @@ async def test_hidden_commands_and_labels_are_never_written_back(swarm):
     assert (await swarm.do("ann", services.update_service, "db", read)).spec.task.container.args == ["new"]
 
 
+HASH = "$apr1$hunter12$hunterhunterhunterhunt"
+ROUTE = f"""routes {{
+    host: 'bank.lan' port: 80 users: 'eve:{HASH}'
+    request_headers {{ key: 'Authorization' value: 'hunter2' }} request_headers {{ key: 'Cookie' value: '' }}
+}}"""
+
+
+async def test_a_routes_password_hashes_and_request_headers_are_hidden_and_never_written_back(swarm):
+    before = await swarm.create("", "db", ROUTE, "bank")
+    assert (await read_as(swarm, "ann", "db")).spec.routes == before.spec.routes
+    for user in ("viewer", "ben"):
+        read = (await read_as(swarm, user, "db")).spec
+        assert read.routes[0].users == ["eve:(hidden)"]
+        assert read.routes[0].request_headers == {"Authorization": "(hidden)", "Cookie": ""}
+    with pytest.raises(InvalidArgument, match="invalid user 'eve'"):
+        await swarm.do("ann", services.update_service, "db", copy(read))
+    read.routes[0].users[:] = [f"eve:{HASH}"]
+    assert (await swarm.do("ann", services.update_service, "db", copy(read))).spec.routes == before.spec.routes
+    read.routes[0].host = "other.lan"
+    with pytest.raises(InvalidArgument, match="header Authorization is hidden"):
+        await swarm.do("ann", services.update_service, "db", read)
+
+
 @pytest.mark.parametrize(("stack", "readers"), [("shop", ["ben", "viewer"]), ("bank", ["viewer"]), ("", ["viewer"])])
 async def test_the_output_in_errors_is_read_like_a_log(swarm, stack, readers):
     service = await swarm.create("", "web", "", stack)
