@@ -83,12 +83,17 @@ def schedule_warnings(service: Service) -> list[str]:
     if service.HasField("schedule_status") and schedule_of(service) is None:
         return [f"{name} has no schedule now; to start it: flota service run {shell_words(name)}"]
     schedule = schedule_of(service)
-    if schedule is not None and _has_year_last(schedule.cron):
-        return [
-            f"the schedule {schedule.cron!r} of {name} is read with seconds first, but has its `?` where AWS puts it: "
-            "if the last field is a year, leave it out"
-        ]
-    return []
+    return [why] if schedule is not None and (why := misread_schedule(schedule)) else []
+
+
+def misread_schedule(schedule: Schedule) -> str:
+    """Return why the schedule would run at other times than its author expects, or ""."""
+    if not _has_year_last(schedule.cron):
+        return ""
+    return (
+        f"the schedule {schedule.cron!r} is read with seconds first, but has its `?` where AWS puts it: "
+        "if the last field is a year, leave it out; otherwise write `*` for that `?`"
+    )
 
 
 def _has_year_last(cron: str) -> bool:

@@ -1,6 +1,8 @@
 """Services: create, update, roll back, remove, list, and how many of their tasks run."""
 
 import asyncio
+import copy
+from contextlib import suppress
 from typing import Any
 
 from flota.manager.access.permissions import may_change, stack_of
@@ -14,14 +16,15 @@ from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation, runs, services, update_controls
 from flota.manager.operations.git_sync import note_service_rollback
+from flota.manager.operations.image_volumes import keep_one_replica
 from flota.manager.operations.lookup import candidates, find
 from flota.manager.operations.registry_logins import ignored_login, stored_login
-from flota.manager.operations.revisions import rollback_warnings
+from flota.manager.operations.revisions import revision_of, rollback_warnings
 from flota.manager.operations.statuses import status_of
 from flota.manager.problems.rules.jobs import failed_dependency
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.findings import Finding, Severity, at_least, by_severity, to_message
 from flota.specs.services.replicas import replicas_of, scale_refusal
 from flota.v1.control_pb2 import (
@@ -189,9 +192,19 @@ async def findings_of(
     findings = [finding.but(service="") for finding in await of_changes(tx, op, [change])]
     if change.after is not None and request is not None and request.rollback and not request.rollback_to:
         findings += map(Finding, rollback_warnings(tx, change.after))
+    if change.before is not None and request is not None and request.rollback:
+        findings += _of_kept_replica(tx, change.before, request.rollback_to)
     if change.after is not None and request is not None and not request.rollback:
         findings += ignored_login(request.spec, change.after.spec)
     return by_severity(findings)
+
+
+def _of_kept_replica(tx: Transaction, before: Service, revision: int) -> list[Finding]:
+    # The rollback may have pushed its own target out of the history.
+    with suppress(NotFound):
+        target = revision_of(tx, before, revision).spec if revision else before.previous_spec
+        return keep_one_replica(tx, before, copy.deepcopy(target))
+    return []
 
 
 def _check_not_split(tx: Transaction) -> None:

@@ -17,11 +17,9 @@ from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
 from flota.specs.node_names import node_name
 from flota.specs.passwords import hidden
-from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.copies import is_copied
-from flota.specs.volumes.image_volumes import is_disposable
 from flota.specs.volumes.writers import (
     data_binds,
     holds_dependencies,
@@ -43,17 +41,10 @@ def _loss(text: str, remedy: str, key: str = "volumes") -> Finding:
 
 
 def ended_files(tables: ReadTables, change: Change) -> Iterator[Finding]:
-    """Describe the files in an image's VOLUME that a removal deletes, or that a return to several replicas gives up."""
-    before, after = change
-    if before is None or (after is not None and has_one_replica(after.spec)):
-        return
-    for path in paths_with_own_files(tables, before):
-        files = f"the files in its image's VOLUME {path}"
-        if after is None:
-            yield Finding(f"{files} are deleted with it")
-        elif not is_disposable(path, after.spec.task.container.mounts):
-            remedy = f"to keep them, scale it to 1, and mount a named volume there (volumes: [NAME:{path}])"
-            yield _loss(f"with several replicas, {files} end with their task", remedy)
+    """Describe the files in an image's VOLUME that a removal deletes."""
+    if change.before is not None and change.after is None:
+        for path in paths_with_own_files(tables, change.before):
+            yield Finding(f"the files in its image's VOLUME {path} are deleted with it")
 
 
 def ended_protection(

@@ -1,16 +1,17 @@
-"""Refuses an update whose task could not take over the files in a VOLUME of a single replica's image."""
+"""Refuses an update, and limits a rollback, that would lose the files in a VOLUME of a single replica's image."""
 
 from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.gate_status import is_new_version
 from flota.manager.store import ReadTables, Transaction
 from flota.model.command_lines import shell_words
 from flota.model.features import KEPT_DATA
+from flota.model.volumes.kept_files import NAMED
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.findings import Finding
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.image_volumes import (
-    NAMED,
     is_disposable,
     may_receive,
     mount_at,
@@ -22,6 +23,8 @@ from flota.specs.volumes.writers import is_written_storage, starts_first
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
+
+_SECOND_REPLICA = "a second replica would lack; mount a volume before you scale it"
 
 
 class FilesAtRisk(FailedPrecondition):
@@ -41,6 +44,28 @@ def check_files_kept(tx: Transaction, stored: Service, spec: ServiceSpec) -> Non
             raise _refusal(spec, path, f"no mount receives before feature level {KEPT_DATA.level}; {retry}")
     if is_another(stored.spec.task, spec.task):
         _check_still_mounted(holder, spec)
+
+
+def _has_several_replicas(spec: ServiceSpec) -> bool:
+    return not has_one_replica(spec) and not is_job(Service(spec=spec))
+
+
+def check_may_scale(tables: ReadTables, stored: Service, spec: ServiceSpec) -> None:
+    """Raise FilesAtRisk if `spec` adds a replica to a service that has files in a VOLUME."""
+    if _has_several_replicas(spec):
+        for path in image_volumes.paths_at_risk(image_volumes.holder_of(stored, tables), spec.task):
+            raise _refusal(spec, path, _SECOND_REPLICA)
+
+
+def keep_one_replica(tables: ReadTables, stored: Service, target: ServiceSpec) -> list[Finding]:
+    """Give the target of a rollback one replica if more would lose files. Return a warning in that case."""
+    try:
+        check_may_scale(tables, stored, target)
+    except FilesAtRisk as error:
+        target.ClearField("autoscale")
+        target.replicated.replicas = 1
+        return [Finding(f"the rollback keeps one replica, because {error}")]
+    return []
 
 
 def _check_still_mounted(holder: Task, spec: ServiceSpec) -> None:
@@ -69,8 +94,8 @@ def _gains_storage(old: ServiceSpec, new: ServiceSpec, path: str) -> bool:
 
 
 def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder: Task, path: str) -> str:
-    if not has_one_replica(new) and not is_job(Service(spec=new)):
-        return "a second replica would lack; mount a volume before you scale it"
+    if _has_several_replicas(new):
+        return _SECOND_REPLICA
     if not is_another(old.task, new.task) or not is_another(holder.spec, new.task):
         return ""
     if (mount := mount_at(path, new.task.container.mounts)) is not None:
@@ -111,6 +136,13 @@ def paths_with_own_files(tables: ReadTables, service: Service) -> list[str]:
     directories = (holder or Task()).status.container.kept_volumes
     paths = image_volumes.paths_at_risk(holder, service.spec.task)
     return [path for path in paths if not directories.get(path, "").startswith(NAMED)]
+
+
+def kept_by_rollback(tables: ReadTables, service: Service) -> list[Finding]:
+    """Return a warning if a stack's rollback must not remove the service, because that would delete files."""
+    name, paths = service.spec.annotations.name, paths_with_own_files(tables, service)
+    text = f"the rollback keeps service {name}, because it has files in its image's VOLUME {', '.join(paths)}"
+    return [Finding(text, remedy=f"to delete them: flota service rm {shell_words(name)}")] if paths else []
 
 
 def check_may_prune(tables: ReadTables, service: Service) -> None:

@@ -8,6 +8,9 @@ from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.errors import NotSupported, SpecError
 from flota.specs.networks import subnets
 from flota.specs.rules import cluster, container, files, images, names, network, service
+from flota.specs.schedules import misread_schedule
+from flota.specs.services.secret_variables import UNEXPANDED, find_secret, secrets_in_commands
+from flota.v1.specs_pb2 import ServiceSpec
 
 P = ParamSpec("P")
 
@@ -35,3 +38,13 @@ check_image = _refusing(images.check_image)
 check_network = _refusing(network.check_network)
 check_pools = _refusing(subnets.check_pools)
 check_service = _refusing(service.check_service)
+
+
+def check_not_misread(spec: ServiceSpec, before: ServiceSpec) -> None:
+    """Raise InvalidArgument for a new value that is valid, but would not do what it says."""
+    if spec.schedule.cron != before.schedule.cron and (why := misread_schedule(spec.schedule)):
+        raise InvalidArgument(why)
+    # The reference itself would be the password. One that names no secret may be a program's own template.
+    for target in sorted(secrets_in_commands(spec) - secrets_in_commands(before)):
+        if find_secret(spec.task.container, target) is not None:
+            raise InvalidArgument(f"secret {target}: {UNEXPANDED}")

@@ -13,7 +13,7 @@ from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
 from flota.manager.homes.placement.lost_writers import note_declared
 from flota.manager.operations import gate_status, runs, update_status
-from flota.manager.operations.image_volumes import check_files_kept, check_may_prune
+from flota.manager.operations.image_volumes import check_files_kept, check_may_prune, keep_one_replica
 from flota.manager.operations.load import keep_scale, scale_rollback_target
 from flota.manager.operations.lost_images import check_images_exist
 from flota.manager.operations.operation import Operation, check_version
@@ -28,7 +28,7 @@ from flota.manager.operations.rollback_targets import (
     standing_of,
 )
 from flota.manager.operations.rollbacks import has_unsigned_target
-from flota.manager.operations.rules import check_service
+from flota.manager.operations.rules import check_not_misread, check_service
 from flota.manager.operations.service_admission import admit, complete, service_to_change
 from flota.manager.operations.spec_limits import (
     check_size,
@@ -105,6 +105,7 @@ def create_service(
     op.record("CreateService", name)
     if not goes_back:
         check_size(tx, asked, None)
+        check_not_misread(asked, ServiceSpec())
     check_service(asked)
     if (holder := tx.services.by_name(name)) is not None:
         raise AlreadyExists.of("service", name, holder.id)
@@ -242,6 +243,8 @@ def _check_update(tx: Transaction, stored: Service, spec: ServiceSpec, version: 
     name = stored.spec.annotations.name
     if not origin.is_stored:
         check_size(tx, spec, stored)
+    if not (origin.is_stored or origin.is_rollback):
+        check_not_misread(spec, stored.spec)
     check_service(spec)
     check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
     if spec.annotations.name != name:
@@ -463,7 +466,7 @@ def roll_back_service(
     else:
         raise FailedPrecondition(f"service {name} has no previous spec to go back to")
     check_images_exist(tx, op, changed.spec)
-    return _go_back(tx, op, changed, stored, revision)
+    return _go_back(tx, op, changed, stored, revision, is_release=False)
 
 
 def restore_service(
@@ -478,7 +481,7 @@ def restore_service(
     changed = Service()
     changed.CopyFrom(stored)
     go_to(changed, spec, version or Version(index=op.next_version()))
-    changed = _go_back(tx, op, changed, stored, 0)
+    changed = _go_back(tx, op, changed, stored, 0, is_release=True)
     record(tx, changed, "updated", op.now())
     if update_status.is_under_way(changed):
         changed.update_status.message = "rolled back with the release of its stack"
@@ -489,9 +492,14 @@ def restore_service(
     return changed
 
 
-def _go_back(tx: Transaction, op: Operation, changed: Service, stored: Service, revision: int) -> Service:
+def _go_back(
+    tx: Transaction, op: Operation, changed: Service, stored: Service, revision: int, *, is_release: bool
+) -> Service:
     _check_same_mode(changed.spec, stored)
     earlier = changed.spec.SerializeToString(deterministic=True)
+    # A release decides that itself.
+    if not is_release:
+        keep_one_replica(tx, stored, changed.spec)
     complete(tx, op, changed.spec, stored.spec)
     if gate_status.has_not_passed(stored, changed.spec):
         return update_service(tx, op, stored.id, changed.spec, origin=Origin.UNPASSED_VERSION)

@@ -171,8 +171,9 @@ def recreate_stack(storm):
 
 def change_policy(storm):
     with storm.event("far gets a policy that admits the client, and loses it"):
-        for flag in ("--allow-from-add", "--allow-from-rm"):
-            storm.flota("service", "update", "--quiet", flag, "clients_client", "app_far")
+        add, remove = "--allow-from-add", "--allow-from-rm"
+        for flags in ((add, "clients_client"), (remove, "clients_client", add, "*"), (remove, "*")):
+            storm.flota("service", "update", "--quiet", *flags, "app_far")
             storm.wait_for_answers()
 
 

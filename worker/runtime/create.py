@@ -21,9 +21,9 @@ from flota.base.files import small_files
 from flota.base.files.path_checks import exists
 from flota.base.threads import Threads
 from flota.model.task_states import task_name
+from flota.model.volumes.kept_files import NAMED
 from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.specs.rules.mounts import fault_of_options
-from flota.specs.volumes.image_volumes import NAMED
 from flota.v1.types_pb2 import Mount
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule

@@ -14,8 +14,8 @@ from pathlib import Path, PurePosixPath
 
 from flota.base.files.path_checks import exists, is_dir
 from flota.model.task_states import is_replica
+from flota.model.volumes.kept_files import NAMED
 from flota.specs.volumes.image_volumes import (
-    NAMED,
     is_disposable,
     is_transient,
     may_receive,

@@ -32,8 +32,8 @@ from flota.base.files.path_checks import exists
 from flota.base.notifier import Notifier
 from flota.base.threads import Threads
 from flota.base.timer_alignment import aligned
+from flota.model.volumes.kept_files import NAMED
 from flota.specs.limits import CGROUP_REMEDY
-from flota.specs.volumes.image_volumes import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats

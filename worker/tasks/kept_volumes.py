@@ -5,7 +5,8 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from flota.base.background import cancel
-from flota.specs.volumes.image_volumes import NAMED, mount_at
+from flota.model.volumes.kept_files import NAMED
+from flota.specs.volumes.image_volumes import mount_at
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.worker.runtime.container import ContainerError

@@ -329,8 +329,11 @@ def _change_ports(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
 def _change_senders(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
     added, removed = flags.get("allow_from_add") or (), flags.get("allow_from_rm") or ()
     _change_list(spec.allow_from, added, removed, str, missing="--allow-from-rm")
-    if removed and not spec.allow_from:
-        warn("allow_from is empty now: every task on the service's networks may connect")
+    if removed and not spec.allow_from and "*" not in removed:
+        raise BadFlag(
+            "--allow-from-rm of the last sender would let every task on the service's networks connect: to allow that, "
+            f"add --allow-from-add '*'; to allow no other service, add --allow-from-add {spec.annotations.name}"
+        )
 
 
 def _change_routes(spec: ServiceSpec, flags: Flags) -> None:

@@ -9,8 +9,9 @@ from functools import lru_cache
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
 
 SECRETS_DIRECTORY = "/run/secrets/"
+UNEXPANDED = "a command gets {{secret …}} as it is written: only variables are filled in, so use one through a shell"
 _VERSION = re.compile(r"\.[0-9]+$")
-_REFERENCE = re.compile(r"\{\{-?\s*secret\s")
+_REFERENCE = re.compile(r"""\{\{-?\s*secret\s+["`]?([^\s"`|}]*)""")
 
 
 def reference(target: str) -> str:
@@ -36,13 +37,16 @@ def _parsed_secrets(value: str) -> tuple[str | None, ...]:
 
 def unexpanded_reference(spec: ServiceSpec) -> str:
     """Return a warning if a command contains a secret reference, which is not expanded there. Otherwise return ""."""
+    return UNEXPANDED if secrets_in_commands(spec) else ""
+
+
+def secrets_in_commands(spec: ServiceSpec) -> set[str]:
+    """The targets of the secret references in the service's commands."""
     container = spec.task.container
     hooks = (*container.pre_start, *container.post_start, *container.pre_stop)
     commands = (container.command, container.args, container.healthcheck.test, *(hook.command for hook in hooks))
     # Join the words, because shell splitting may have broken up a reference.
-    if any(_REFERENCE.search(" ".join(words)) for words in (*commands, spec.release.command)):
-        return "a command gets {{secret …}} as it is written: only variables are filled in, so use one through a shell"
-    return ""
+    return {target for words in (*commands, spec.release.command) for target in _REFERENCE.findall(" ".join(words))}
 
 
 def find_secret(container: ContainerSpec, wanted: str) -> int | None:

@@ -13,7 +13,6 @@ from flota.specs.container_settings import absolute_path
 from flota.specs.volumes.writers import is_written_storage, lasting_volumes
 from flota.v1.types_pb2 import ContainerStatus, Mount
 
-NAMED = "volume:"
 # Programs can do without what is there. /var/run is a link to /run.
 _TRANSIENT = ("/tmp/", "/run/", "/var/run/", "/var/cache/", "/var/log/")
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from flota.manager.operations.image_volumes import FilesAtRisk, check_may_prune
+from flota.manager.operations.image_volumes import FilesAtRisk, check_may_prune, check_may_scale
 from flota.manager.store import Store
 from flota.rpc.errors import FailedPrecondition
 from flota.stacks import lost_writers
@@ -49,6 +49,19 @@ async def check_data_kept(store: Store, plan: DeployPlan, state: StackState, *, 
         return [one.change for one in found]
 
     return await asyncio.to_thread(work)
+
+
+def refusal_to_undo(store: Store, plan: DeployPlan, state: StackState) -> str:
+    """Return why a followed stack's drift must stay, as a `stack sync` would be refused too; or ""."""
+    try:
+        for step in plan.changes:
+            if (step.kind, step.action) == ("service", "remove"):
+                check_may_prune(store, state.services[step.name])
+            elif isinstance(step.spec, ServiceSpec) and step.name in state.services:
+                check_may_scale(store, state.services[step.name], step.spec)
+    except FilesAtRisk as error:
+        return str(error)
+    return ""
 
 
 def _check_one_writer(plan: DeployPlan, state: StackState) -> None:

@@ -13,7 +13,7 @@ from flota.manager.access.permissions import is_admin, may_read_secret
 from flota.manager.controllers.stacks import file_guard, network_modes, rotations
 from flota.manager.controllers.stacks.added_names import withhold_names
 from flota.manager.controllers.stacks.credentials import add_credentials, without_passwords
-from flota.manager.controllers.stacks.data_guard import check_data_kept
+from flota.manager.controllers.stacks.data_guard import check_data_kept, refusal_to_undo
 from flota.manager.controllers.stacks.first_host_access import with_untrusted_commands
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.rolled_back import polled_images_taken_back
@@ -21,6 +21,7 @@ from flota.manager.controllers.stacks.writes import write
 from flota.manager.findings.change import changes_in
 from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation
+from flota.manager.operations.image_volumes import keep_one_replica, kept_by_rollback
 from flota.manager.operations.lost_images import check_images_exist
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
@@ -184,7 +185,7 @@ class _Planner:
     async def roll_back(self, revision: int) -> Planned:
         """Plan a user's rollback, which also takes followed images back."""
         rules = partial(plan, prune=True, keep_objects=True, leaves_jobs=True)
-        seen = replace(self.state)
+        seen = self._state_without(await self._keep_files())
         made = await self._plan(rules, seen, rotations.resolve_rollback(self.store, self.stack))
         for step in made.changes:
             if isinstance(step.spec, ServiceSpec):
@@ -200,7 +201,8 @@ class _Planner:
         rules = partial(plan, prune=True, keep_objects=True, leaves_jobs=True, undoes_additions=True)
         made = await self._plan(rules, self._state_without(kept), rotations.resolve_rollback(self.store, self.stack))
         await self._check_data(made, is_rollback=True)
-        return Planned(self.stack, self.state, made, self.warnings, has_run=self._was_completed(revision))
+        has_run, refusal = self._was_completed(revision), refusal_to_undo(self.store, made, self.state)
+        return Planned(self.stack, self.state, made, self.warnings, has_run, refusal)
 
     async def undo_drift(self, kept: Collection[str], since: Baseline) -> Planned:
         """Plan the undoing of changes by hand. It restores the running commit, so it also restores that one's jobs."""
@@ -209,7 +211,20 @@ class _Planner:
         resolution = rotations.resolve_drift(self.store, self.stack, self.state)
         made = await self._plan(rules, self._state_without(kept), resolution)
         await self._check_data(made, is_rollback=True)
-        return Planned(self.stack, self.state, made, self.warnings)
+        refusal = refusal_to_undo(self.store, made, self.state)
+        return Planned(self.stack, self.state, made, self.warnings, refusal=refusal)
+
+    async def _keep_files(self) -> set[str]:
+        """Let a rollback keep the files in VOLUMEs. Return the services that it must not remove."""
+        targets, kept = {spec.annotations.name: spec for spec in self.stack.services}, set()
+        for name, service in self.state.services.items():
+            if name in targets:
+                self.warnings += keep_one_replica(self.store, service, targets[name])
+            elif warnings := kept_by_rollback(self.store, service):
+                self.warnings += warnings
+                kept.add(name)
+            await asyncio.sleep(0)
+        return kept
 
     def _state_without(self, kept: Collection[str]) -> StackState:
         """Return the state for a revision, without the kept services that it lacks. No plan can then remove these."""

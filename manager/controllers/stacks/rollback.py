@@ -4,6 +4,7 @@ from flota.manager.controllers.stacks import members, rotations
 from flota.manager.controllers.stacks.first_host_access import drop_later_changes
 from flota.manager.controllers.stacks.running_jobs import interrupted_by, runs_once
 from flota.manager.operations import Operation, gate_status, services
+from flota.manager.operations.image_volumes import keep_one_replica, paths_with_own_files
 from flota.manager.operations.signatures import Unproven
 from flota.manager.store import Transaction, tasks_of
 from flota.model.task_states import REPLICAS
@@ -78,6 +79,8 @@ def _restore(tx: Transaction, op: Operation, release: Release, member: Release.M
             fields -= differing_fields(written, service.spec)
     target = merged(service.spec, before, fields)
     dropped = drop_later_changes(tx, target, before, service)
+    # A user may abort a held release after its single replica has served for days.
+    kept = keep_one_replica(tx, service, target) if release.is_aborted else []
     remark = ""
     if is_reverted or _has_own_port_choice(member, service, before, written):
         keep_choice(target, service.spec)
@@ -85,7 +88,7 @@ def _restore(tx: Transaction, op: Operation, release: Release, member: Release.M
         remark = keep_choice_after_failure(target, service.spec, tasks_of(tx, service.id, REPLICAS))
     is_unfinished = service.gate.stage or (updates.is_paused(service) and updates.is_unfinished(service))
     if not differing_fields(target, service.spec) and not is_unfinished:
-        return ""
+        return "; ".join(kept)
     if runs_once(tx, service):
         raise _Left(RUNS_AGAIN)
     if gate_status.is_new_version(service.spec, target) and members.has_written_data(tx, service):
@@ -100,7 +103,7 @@ def _restore(tx: Transaction, op: Operation, release: Release, member: Release.M
         )
     restored = rotations.reactivate(tx, service.spec, target)
     text = ", with ".join(filter(None, (f"Rolling back service {member.name}", ", ".join(restored))))
-    return "; ".join(filter(None, (text, remark, dropped)))
+    return "; ".join(filter(None, (text, remark, dropped, *kept)))
 
 
 def _has_own_port_choice(
@@ -119,6 +122,8 @@ def _remove(tx: Transaction, op: Operation, release: Release, service: Service) 
         raise _Left("its job or release command is still running")
     if service.id != release.failed_service_id and members.has_written_data(tx, service):
         raise _Left(_WROTE_DATA)
+    if service.id != release.failed_service_id and (paths := paths_with_own_files(tx, service)):
+        raise _Left(f"it has files in its image's VOLUME {', '.join(paths)}")
     services.remove_service(tx, op, service.id)
     return f"Removing service {service.spec.annotations.name}"
 

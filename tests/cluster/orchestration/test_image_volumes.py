@@ -53,6 +53,8 @@ def test_postgresql_keeps_its_rows(make_lab: Callable[..., Lab], tmp_path: Path)
         lambda: "waits for its image's VOLUME /data on w1" in m1.flota("service", "ps", "--no-trunc", "db"), "the wait"
     )
     assert sql("select count(*) from rows") == "1001"
+    stays = lab.nodes["w1"].exec(["flota", "swarm", "leave"], check=False)
+    assert (stays.returncode, "files of service db in its image's VOLUME /data" in stays.stderr) == (1, True)
     m1.flota("node", "update", "--availability", "active", "w1")
 
     refused = m1.exec(["flota", "service", "update", "--detach", "--image", "db:2", "db"], check=False)
@@ -62,3 +64,4 @@ def test_postgresql_keeps_its_rows(make_lab: Callable[..., Lab], tmp_path: Path)
     started_after(started)
     assert sql("select count(*) from rows") == "1001"
     assert "Running" in m1.flota("node", "ps", "m1")
+    lab.nodes["w1"].flota("swarm", "leave")

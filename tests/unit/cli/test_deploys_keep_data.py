@@ -211,3 +211,49 @@ def test_docker_ends_only_the_sharing_that_its_file_has_named(swarm, send, tmp_p
     swarm.run(swarm.cluster.put(by_hand))
     assert [shared_after(""), shared_after("")] == ["wiki", "wiki"]
     assert [shared_after(f"{SHARED}: wiki"), shared_after("")] == ["wiki", ""]
+
+
+@pytest.mark.parametrize("client", ["flota"])
+@pytest.mark.parametrize("holds_files", [True, False])
+@pytest.mark.parametrize(
+    "command", ["service rollback shop_db", "service rollback --to 1 shop_db", "stack rollback --to 1 shop"]
+)
+def test_a_rollback_keeps_one_replica_with_its_files(swarm, send, flota, command, holds_files):
+    send("db: {image: db, deploy: {replicas: 2}}")
+    send("db: {image: db, command: new, deploy: {replicas: 1}}")
+    if holds_files:
+        write_files(swarm, "shop_db")
+    done = flota(*command.split(), "--detach")
+    spec = swarm.cluster.service("shop_db").spec
+    assert (done.status, spec.task.container.args, spec.replicated.replicas) == (0, [], 1 if holds_files else 2)
+    assert done.err.count("the rollback keeps one replica") == holds_files
+
+
+@pytest.mark.parametrize("client", ["flota"])
+@pytest.mark.parametrize("holds_files", [True, False])
+def test_a_rollback_keeps_a_later_service_with_its_files(swarm, send, flota, holds_files):
+    send("app: {image: app}")
+    send("app: {image: app, command: new}, db: {image: db}")
+    if holds_files:
+        write_files(swarm, "shop_db")
+    done = flota("stack", "rollback", "--to", "1", "--detach", "shop")
+    assert (done.status, names(swarm)) == (0, ["app", "db"][: 1 + holds_files])
+    assert not swarm.cluster.service("shop_app").spec.task.container.args
+    assert ("flota service rm shop_db" in done.err) == holds_files
+
+
+@pytest.mark.parametrize("client", ["flota"])
+@pytest.mark.parametrize("holds_files", [True, False])
+def test_an_abort_keeps_the_files(swarm, send, flota, holds_files):
+    def release():
+        return swarm.cluster.store.stacks.by_name("shop").release
+
+    send("db: {image: db, deploy: {replicas: 2}}")
+    send("db: {image: db, command: new, deploy: {replicas: 1}}, cache: {image: db}", "--on-failure", "rollback")
+    for name in ("shop_db", "shop_cache") * holds_files:
+        write_files(swarm, name)
+    assert flota("stack", "abort", "--detach", "shop").status == 0
+    swarm.until(lambda: all(member.restored or member.left for member in release().members))
+    spec = swarm.cluster.service("shop_db").spec
+    assert (spec.task.container.args, spec.replicated.replicas) == ([], 1 if holds_files else 2)
+    assert ("cache" in names(swarm)) == holds_files

@@ -64,7 +64,7 @@ def test_scaling_a_job_whose_schedule_was_removed_needs_no_warning(deploy_job, f
 
 
 @pytest.mark.parametrize(
-    ("cron", "is_warned"),
+    ("cron", "is_refused"),
     [
         ("0 3 * * ? *", True),
         ("CRON_TZ=Europe/Madrid 0 3 ? * * *", True),
@@ -73,8 +73,9 @@ def test_scaling_a_job_whose_schedule_was_removed_needs_no_warning(deploy_job, f
         ("0 0 3 ? * MON", False),
     ],
 )
-def test_six_fields_as_aws_writes_them(deploy_job, cron, is_warned):
-    assert ("seconds first" in deploy_job(cron=cron)) == is_warned
+def test_six_fields_as_aws_writes_them(swarm, flota, tmp_path, cron, is_refused):
+    done = deploy(flota, write(tmp_path, f"services: {{report: {JOB % (1, cron)}}}"), "-d")
+    assert (done.status, "seconds first" in done.err) == (is_refused, is_refused)
 
 
 @pytest.mark.parametrize("sleeps", [True, False])

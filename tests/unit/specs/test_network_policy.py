@@ -114,12 +114,14 @@ def test_a_docker_client_that_changes_a_port_keeps_its_allow_list(asked):
     assert [port.allow for port in ports] == [LAN, []]
 
 
-def test_removing_a_sender_needs_an_exact_match_and_warns_if_it_is_the_last():
-    before, warnings = created("--allow-from", "api:80"), []
+def test_removing_a_sender_needs_an_exact_match_and_never_opens_the_service():
+    before = created("--allow-from", "api:80")
     with pytest.raises(BadFlag, match="does not have it"):
         updated(before, "--allow-from-rm", "api")
-    assert not updated(before, "--allow-from-rm", "api:80", warn=warnings.append).allow_from
-    assert "every task" in warnings[0]
+    with pytest.raises(BadFlag, match=r"every task.*--allow-from-add '\*'.*no other service"):
+        updated(before, "--allow-from-rm", "api:80")
+    assert updated(before, "--allow-from-rm", "api:80", "--allow-from-add", "*").allow_from == ["*"]
+    assert not updated(created("--allow-from", "*"), "--allow-from-rm", "*").allow_from
 
 
 def test_warnings_name_useless_entries_and_nodes_that_keep_a_port_closed():

@@ -18,9 +18,10 @@ from flota.cli.take_over.journal import Phase
 from flota.cli.take_over.mounts import users_of
 from flota.cli.take_over.report import hand_back_command
 from flota.model.command_lines import shell_words
+from flota.model.volumes.kept_files import only_files
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
-from flota.specs.volumes.image_volumes import is_transient, mount_at, nearest_mount, target_of
+from flota.specs.volumes.image_volumes import is_transient, mount_at, nearest_mount, remedies, target_of
 from flota.specs.volumes.writers import data_binds, is_written_storage, lasting_volumes
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeState
@@ -150,7 +151,7 @@ def _plan_copies(plan: Plan, chosen: Side | None) -> None:
         plan.warnings.append(f"Docker starts its former containers. To start the present version instead, {instead}")
     plan.refusals += [*_obstacles(plan), *_shortages(plan, again), *readers_and_writers(plan.copies, facts.others)]
     if chosen != Side.DOCKER:
-        plan.refusals += _covered_files(facts)
+        plan.refusals += [*_covered_files(facts), *_deleted_files(facts)]
     if chosen is None and (doubt := _why_docker_may_be_newer(plan)):
         plan.refusals.append(
             f"{doubt}, so flota cannot tell whose data is newer. "
@@ -305,6 +306,16 @@ def _covered_files(facts: Facts) -> Iterator[str]:
                     f"Compose file, also mount the directory {part} of {above.source} at {path} (of a named volume: "
                     "with `volume: {subpath: …}`), and deploy that first"
                 )
+
+
+def _deleted_files(facts: Facts) -> Iterator[str]:
+    """Yield a refusal for each VOLUME with files that the stack's removal would delete."""
+    for task in facts.tasks:
+        for path in sorted(only_files(task)):
+            yield (
+                f"service {task.service_annotations.name} has files in its image's VOLUME {path}, which Docker would "
+                f"not get. First deploy it with a mount: {remedies(path)}"
+            )
 
 
 def _of_other_data(facts: Facts) -> Iterator[str]:

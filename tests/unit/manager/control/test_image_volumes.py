@@ -4,10 +4,13 @@ from contextlib import nullcontext
 
 import pytest
 
+from flota.manager.controllers.stacks.data_guard import refusal_to_undo
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
 from flota.manager.operations import services
 from flota.manager.operations.image_volumes import FilesAtRisk
+from flota.stacks.model import StackState
+from flota.stacks.plan import DeployPlan, Step
 from flota.stacks.translation.names import IMAGE
 from flota.v1.releases_pb2 import SOURCE_FAULT_FILES_AT_RISK
 from flota.v1.stack_pb2 import DeployInput
@@ -210,3 +213,17 @@ async def test_a_deploy_does_not_prune_the_files(swarm, prune, state, words):
     with swarm.operations.begin(act_as(swarm, "")) as op, refused(words):
         planned = await make_plan(swarm.store, op, "shop", given)
         assert any(step.action == "remove" for step in planned.plan.steps) == prune
+
+
+@pytest.mark.parametrize("holds_files", [True, False])
+@pytest.mark.parametrize(
+    ("step", "words"),
+    [
+        (Step("service", "db", "remove"), "flota service rm db"),
+        (Step("service", "db", "change", spec=spec("db", text(rest=TWO_REPLICAS))), "a second replica"),
+    ],
+)
+async def test_drift_is_not_undone_if_that_loses_files(swarm, step, words, holds_files):
+    state = StackState(services={"db": await swarm.create("", "db", text())})
+    await start(swarm, holds_files=holds_files)
+    assert (words in refusal_to_undo(swarm.store, DeployPlan("shop", (step,)), state)) == holds_files

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from flota.cli.failures import BadFlag
+from flota.manager.operations.rules import check_not_misread
 from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
 from tests.unit.cli.service_flags import created, updated
@@ -37,6 +38,19 @@ async def test_a_variable_may_refer_only_to_a_secret_of_its_service(cluster):
     with pytest.raises(InvalidArgument, match=r"variable A 'db': it is not among the service's secrets \(none\)"):
         await create(cluster, '--env=A={{if true}}{{print (secret "db")}}{{end}}')
     await create(cluster, "--secret=source=db,env=A")
+
+
+async def test_a_new_command_may_not_refer_to_a_secret_of_its_service(cluster):
+    await generate(cluster, "db")
+    with pytest.raises(InvalidArgument, match=r"secret db: .* only variables are filled in"):
+        await create(cluster, "--secret=db", '--entrypoint=redis --pass {{secret "db"}}')
+    await create(cluster, "--secret=db", '--entrypoint=render {{secret "vault/db"}}')
+
+
+def test_a_misread_value_that_a_service_has_already_is_accepted():
+    flags = "--mode=replicated-job", "--schedule=0 3 * * ? *", "--secret=db", '--entrypoint=x {{secret "db"}}'
+    stored = created(*flags, "busybox")
+    check_not_misread(updated(stored, "--env-add=A=1"), stored)
 
 
 def test_the_secret_flag_adds_rotates_and_removes_its_variable():
