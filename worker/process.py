@@ -285,8 +285,9 @@ class Worker:
         memory = MemoryGuard(self._runtime.memory, self._running, self._is_manager)
         self._runtime.largest_user = memory.largest_user
         self._runtime.take_memory_sample = memory.take_sample
-        limits = partial(memory.run, self._runtime.until_changed)
-        stack.push_async_callback(cancel, asyncio.create_task(lasting(limits, "the limit of the containers' memory")))
+        stack.push_async_callback(
+            cancel, asyncio.create_task(lasting(memory.run, "the limit of the containers' memory"))
+        )
         shares = partial(self._runtime.maintain_shares, self._running)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(shares, "the stacks' shares")))
         writers = DockerWriters(

@@ -1,18 +1,15 @@
 """Keeps one container's memory use from harming the node and the other containers.
 
-MemoryGuard sets the containers' total limit to the node's memory minus the system reserve. It also
+Once a second, MemoryGuard sets the containers' total limit to the node's memory minus the system reserve. It also
 protects their reservations, and updates their OOM scores from their current usage (runtime/oom_order.py). Only the
 kernel kills processes. Every few seconds it also measures the containers, for the scheduler's ranking of nodes.
-
-It checks once a second while a setting depends on the containers' usage. Otherwise it waits for a container to change.
 """
 
 import asyncio
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import structlog
@@ -29,8 +26,6 @@ from flota.worker.runtime.memory_groups import MemoryGroups
 
 _log = structlog.get_logger("memory")
 _INTERVAL = 1.0
-# The most seconds between checks, which also follow the node's memory and its role.
-_MAX_INTERVAL = 5.0
 # Containers are measured at most every _SAMPLE_INTERVAL seconds, and _SAMPLES_PER_SECOND of them on average.
 _SAMPLE_INTERVAL = 3.0
 _SAMPLES_PER_SECOND = 2
@@ -70,18 +65,19 @@ class MemoryGuard:
         self._scores: dict[str, int] = {}
         self._sample: dict[str, int] | None = None
         self._sample_at = 0.0
+        # Whether no setting depends on the containers' usage.
         self._is_settled = False
 
-    async def run(self, until_changed: Callable[[], Awaitable[None]]) -> None:
-        """Run until cancelled. `until_changed` waits for a change of a container. Raises OSError."""
+    async def run(self) -> None:
+        """Runs until cancelled. Raises OSError."""
+        known = None
         while True:
-            await asyncio.to_thread(self.adjust, self._running(), is_manager=self._is_manager())
-            idle = min(max(self._sample_at - time.monotonic(), 0) + _INTERVAL, _MAX_INTERVAL)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(aligned(idle)):
-                    if self._is_settled:
-                        await until_changed()
-                    await asyncio.sleep(aligned(_INTERVAL))
+            tasks, is_manager = self._running(), self._is_manager()
+            inputs = tasks, is_manager, total_memory()
+            if inputs != known or not self._is_settled or time.monotonic() >= self._sample_at:
+                known = inputs
+                await asyncio.to_thread(self.adjust, tasks, is_manager=is_manager)
+            await asyncio.sleep(aligned(_INTERVAL))
 
     def adjust(self, tasks: Sequence[Task], *, is_manager: bool) -> None:
         """Update the OOM scores, the total limit and the protection once. Blocks. Raises OSError."""

@@ -225,10 +225,10 @@ class Runtime:
         """Keep setting each stack's cgroup weight and memory protection from its running tasks' reservations."""
         while True:
             await self._cgroup_thread.call(partial(self._cgroups.apply_shares, running()))
-            await self.until_changed()
+            await self._until_changed()
             await asyncio.sleep(aligned(_SHARES_INTERVAL))
 
-    async def until_changed(self) -> None:
+    async def _until_changed(self) -> None:
         """Wait until a container has recently been created, started, updated, ended or removed."""
         await self._changes.wait_for(lambda: asyncio.get_running_loop().time() < self._recent_until)
 

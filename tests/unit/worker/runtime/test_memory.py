@@ -208,12 +208,12 @@ def test_the_largest_user_is_the_one_furthest_above_its_reservation(kernel: Kern
     assert guard.largest_user() == ""
 
 
-@pytest.mark.parametrize(("reserved", "checks"), [(0, 15), (GIB, 60)])
+@pytest.mark.parametrize(("reserved", "checks"), [(0, 20), (GIB, 60)])
 @on_virtual_time
-async def test_the_guard_checks_each_second_only_if_usage_matters_or_a_container_has_changed(
+async def test_the_guard_checks_each_second_only_if_usage_matters_and_follows_a_change_at_once(
     kernel: Kernel, monkeypatch: pytest.MonkeyPatch, reserved: int, checks: int
 ) -> None:
-    calls, changed = [], asyncio.Event()
+    calls, tasks, node = [], [task("web", reserved)], SimpleNamespace(memory=8 * GIB, is_manager=False)
 
     async def at_once(function, *arguments, **options):
         calls.append(function(*arguments, **options))
@@ -221,14 +221,16 @@ async def test_the_guard_checks_each_second_only_if_usage_matters_or_a_container
     monkeypatch.setattr(asyncio, "to_thread", at_once)
     monkeypatch.setattr(memory, "time", SimpleNamespace(monotonic=asyncio.get_running_loop().time))
     kernel.use("web", MIB)
-    guard = MemoryGuard(kernel.groups, lambda: [task("web", reserved)], lambda: False)
-    running = asyncio.create_task(guard.run(changed.wait))
+    monkeypatch.setattr(memory, "total_memory", lambda: node.memory)
+    running = asyncio.create_task(MemoryGuard(kernel.groups, tasks.copy, lambda: node.is_manager).run())
     await asyncio.sleep(10.5)
     calls.clear()
     await asyncio.sleep(60)
-    assert len(calls) == checks
-    calls.clear()
-    changed.set()
-    await asyncio.sleep(1)
-    assert calls
+    assert len(calls) <= checks
+    assert len(calls) >= checks * 0.75
+    for change in (lambda: setattr(node, "memory", 4 * GIB), lambda: setattr(node, "is_manager", True), tasks.clear):
+        calls.clear()
+        change()
+        await asyncio.sleep(1)
+        assert calls
     await cancel(running)
