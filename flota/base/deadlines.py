@@ -139,6 +139,8 @@ RECONNECT_ROUND_TRIPS = CONNECT_ROUND_TRIPS + 2
 # A node whose machine answers probes is not marked DOWN until this long after its last heartbeat.
 LATE_DAEMON_TIMEOUT = MAX_DELAY
 NODE_PROBE_TIMEOUT = 3.0
+# The longest time between heartbeats of a swarm's only node. They show a hung worker or manager to the other.
+MAX_HEARTBEAT_PAUSE = 10.0
 # The longest silence that a tolerated pause explains: the node also has to find the leader again.
 PAUSE_AND_RECONNECT = TOLERATED_PAUSE + 5.0
 # The last replicas of a service keep their traffic until their DOWN node has answered no probe for this long.

@@ -58,11 +58,8 @@ from flota.v1.types_pb2 import EndpointSpec, NodeRole, NodeState, Peer
 _log = structlog.get_logger("dispatcher")
 # The heartbeat period in seconds, if the cluster's spec has none.
 DEFAULT_PERIOD = 1.0
-# The usual and the shortest time in seconds between checks of the heartbeat deadlines. A deadline may become earlier
-# during a sleep.
-_POLL_INTERVAL, _MIN_POLL_INTERVAL = 0.25, 0.2
-# A deadline that is this many checks away can still be met exactly with pauses between those two lengths.
-_POLLS_AHEAD = 5
+# The longest time in seconds between checks of the heartbeat deadlines. A deadline may become earlier during a sleep.
+_POLL_INTERVAL = 0.25
 # The event loop iterations that gRPC needs to accept a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
 _ROUNDS = 5
 # A timer that is late by more than these seconds shows that the process was stalled, not merely busy.
@@ -522,7 +519,10 @@ class Term:
         while True:
             if self._pause.is_on:
                 self._poll_at, self.absent_nodes = math.inf, []
-                await self._pause.until_ended()
+                try:
+                    await self._pause.until_ended()
+                except TimeoutError:
+                    self._resume_heartbeats()
             self._poll_at = self._next_poll()
             await asyncio.sleep(max(0.0, self._poll_at - self._time()))
             self._discount_stall()
@@ -535,13 +535,8 @@ class Term:
                 session.end(FailedPrecondition("the session expired: no heartbeats"))
 
     def _next_poll(self) -> float:
-        """Return the time of the next check. Checks are spaced so that one falls on the next deadline."""
-        now, alarm = self._time(), self._presence.next_alarm()
-        usual, shortest = (min(self._presence.period / 2, one) for one in (_POLL_INTERVAL, _MIN_POLL_INTERVAL))
-        left = math.inf if alarm is None else alarm - now
-        if left > _POLLS_AHEAD * usual:
-            return now + usual
-        return now + max(shortest, left / math.ceil(left / usual) if left > 0 else 0)
+        regular, alarm = self._time() + min(self._presence.period / 2, _POLL_INTERVAL), self._presence.next_alarm()
+        return regular if alarm is None else min(regular, alarm)
 
     def _discount_stall(self) -> None:
         """Postpone all deadlines by the time for which this process has just stood still, if it has."""

@@ -16,6 +16,7 @@ from flota.base.background import TaskGroup, cancel
 from flota.base.deadlines import (
     HEARTBEAT_ANSWER_TIME,
     MAX_ANNOUNCE_TIMEOUT,
+    MAX_HEARTBEAT_PAUSE,
     MAX_SEARCH_DELAY,
     REPORT_TIMEOUT,
     SESSION_OPEN_TIMEOUT,
@@ -303,7 +304,7 @@ class Session:
             usage = self._description.usage()
 
     async def _pause(self, described: NodeDescription, held: HeldImages, usage: NodeUsage) -> NodeUsage:
-        """Wait until the node has changed, or the leader wants a heartbeat. Return the latest usage.
+        """Wait until the node has changed, or a heartbeat is wanted or due. Return the latest usage.
 
         Measuring goes on, because the kernel has no event for most pressures.
         """
@@ -311,16 +312,19 @@ class Session:
             asyncio.create_task(self._description.changed(described, held)),
             asyncio.create_task(self._reports.heartbeat_wanted.wait()),
         ]
+        usage.ClearField("task_memory")
         self._contact.close()
         try:
-            while True:
+            for _ in range(round(MAX_HEARTBEAT_PAUSE / _MEASURING_INTERVAL)):
                 pause = aligned(_MEASURING_INTERVAL)
                 done, _ = await asyncio.wait(ends, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
                 if done:
-                    return usage
+                    break
                 earlier, usage = usage, self._description.usage()
-                if earlier.HasField("task_memory") and not usage.HasField("task_memory"):
-                    usage.task_memory.CopyFrom(earlier.task_memory)
+                # The scheduler ranks nodes by the tasks' peaks.
+                for task_id, used in earlier.task_memory.used.items():
+                    usage.task_memory.used[task_id] = max(used, usage.task_memory.used.get(task_id, 0))
+            return usage
         finally:
             self._contact.answered()
             await cancel(*ends)

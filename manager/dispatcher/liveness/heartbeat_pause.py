@@ -1,13 +1,15 @@
-"""The pause in the heartbeats of a swarm's only node. No other node could take its tasks, so no deadline applies.
+"""The pause in the heartbeats of a swarm's only node. No other node could take its tasks, so it has no deadline then.
 
-The worker still sends a heartbeat when its description or its images change. The leader ends the pause when a second
-node joins, when the session changes, and when somebody reads the node's usage. The next heartbeat may begin a new one.
+The worker ends the pause when its description or its images change, and after MAX_HEARTBEAT_PAUSE. The leader ends it
+when a second node joins, when the session changes, when somebody reads the node's usage, and when the worker is late.
+The next heartbeat may begin a new one.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from flota.base.deadlines import MAX_HEARTBEAT_PAUSE
 from flota.base.notifier import Notifier
 
 # The seconds for which readers wait for the heartbeat that was asked for.
@@ -48,8 +50,10 @@ class HeartbeatPause:
         self._changes.notify()
 
     async def until_ended(self) -> None:
-        """Wait until there is no pause."""
-        await self._changes.wait_for(lambda: not self.is_on)
+        """Wait until there is no pause. Raises TimeoutError if the worker lets a pause last too long."""
+        while self.is_on:
+            async with asyncio.timeout_at(self._began_at + MAX_HEARTBEAT_PAUSE + _ANSWER_TIMEOUT):
+                await self._changes.wait()
 
     async def until_answered(self) -> None:
         """If a pause has just ended, wait briefly for the heartbeat that begins the next one."""

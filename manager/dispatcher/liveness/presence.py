@@ -7,7 +7,7 @@
     DOWN           its heartbeats have timed out, or it ended its session
 
 A late daemon is no dead machine: a node that answers probes (late_nodes.py) keeps its state for LATE_DAEMON_TIMEOUT.
-A far node's deadlines also allow for its round trips, and no other node's do. A swarm's only node has no deadline.
+A far node's deadlines also allow for its round trips, and no other node's do. A pause of heartbeats has no deadline.
 
 Traffic avoids a node that is DOWN. Replacing its tasks is delayed (`loss`) if this leader is new or may itself be
 partitioned (suspicion.py). Only state changes are reported (`changed`). A heartbeat just moves a deadline in memory.

@@ -276,8 +276,8 @@ class HeartbeatResponse(_message.Message):
     ABSENT_NODES_FIELD_NUMBER: _builtins.int
     PAUSE_FIELD_NUMBER: _builtins.int
     pause: _builtins.bool
-    """This is the swarm's only node. Its next heartbeat is due when its description or its images change, or after
-    ReportAnswer.wants_heartbeat.
+    """This is the swarm's only node. Its next heartbeat is due when its description or its images change, after
+    ReportAnswer.wants_heartbeat, or after 10 s.
     """
     @_builtins.property
     def period(self) -> _duration_pb2.Duration:

@@ -1,18 +1,20 @@
-"""A swarm's only node sends no heartbeats. Workers' sessions and a leader's dispatcher, on virtual time."""
+"""A swarm's only node sends few heartbeats. Workers' sessions and a leader's dispatcher, on virtual time."""
 
 import asyncio
 from contextlib import asynccontextmanager
-from itertools import pairwise
+from itertools import chain, repeat
 from random import Random
 from unittest.mock import Mock
 
 import pytest
 
 from flota.base.background import cancel
+from flota.base.deadlines import MAX_HEARTBEAT_PAUSE
 from flota.manager.clock import SteadyClock
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.dispatcher import dispatcher as dispatcher_module
 from flota.manager.dispatcher.liveness.presence import Presence
+from flota.manager.dispatcher.term import Term
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.auth.callers import Caller
 from flota.v1.auth_pb2 import Caller as Kind
@@ -37,7 +39,9 @@ class Worker:
         self.heartbeats, self.containers, self.memory_left, self.is_cut_off = 0, 0, GIB, False
         self._swarm, self._may_pause, self._reports = swarm, may_pause, asyncio.Queue()
         self._caller = Caller(Kind.CALLER_WORKER, node_id)
-        gauge = Gauge(lambda: None, lambda: self.containers, swarm.proc, lambda: (self.memory_left, GIB))
+        self.samples = iter(())
+        memory = (lambda: (self.memory_left, GIB)), lambda: next(self.samples, None)
+        gauge = Gauge(lambda: None, lambda: self.containers, swarm.proc, *memory)
         description = Description(lambda: NodeDescription(pressures=gauge.pressures), gauge)
         self.contact = Contact()
         listener = Mock(find_quicker_manager=lambda _: asyncio.Event().wait())
@@ -119,21 +123,21 @@ async def test_heartbeats_begin_with_the_second_node_and_end_with_its_removal(le
     async with leading() as swarm:
         own = await swarm.join("m1")
         checks.clear()
-        assert (await own.heartbeats_within(600), checks, swarm.state("m1")) == (0, [], READY)
+        assert (await own.heartbeats_within(600), checks, swarm.state("m1")) == (pytest.approx(60, abs=1), [], READY)
         await swarm.join("w1")
         assert await own.heartbeats_within(60) >= 60
         await cancel(*swarm.tasks[-2:])
         await swarm.store.update(lambda tx: tx.remove(tx.nodes.get("w1")))
         await asyncio.sleep(2)
         checks.clear()
-        assert (await own.heartbeats_within(600), checks, swarm.state("m1")) == (0, [], READY)
+        assert (await own.heartbeats_within(600), checks, swarm.state("m1")) == (pytest.approx(60, abs=1), [], READY)
 
 
 @on_virtual_time
 async def test_an_unreachable_node_is_down_three_periods_after_a_second_node_joins(leading):
     async with leading() as swarm:
         (await swarm.join("m1")).is_cut_off = True
-        await asyncio.sleep(600)
+        await asyncio.sleep(5)
         await swarm.join("w1")
         await asyncio.sleep(2.4)
         assert swarm.state("m1") == READY
@@ -153,6 +157,29 @@ async def test_the_only_node_is_down_when_its_worker_has_ended(leading):
 
 
 @on_virtual_time
+async def test_the_only_nodes_worker_and_manager_notice_that_the_other_hangs(leading):
+    async with leading() as swarm:
+        own = await swarm.join("m1")
+        await asyncio.sleep(600)
+        assert (own.contact.is_late, swarm.state("m1")) == (False, READY)
+        own.is_cut_off = True
+        await asyncio.sleep(MAX_HEARTBEAT_PAUSE + 4)
+        assert (own.contact.is_late, swarm.state("m1")) == (True, DOWN)
+
+
+@on_virtual_time
+async def test_a_tasks_peak_of_memory_during_a_pause_is_reported_once(leading, monkeypatch):
+    reported = []
+    monkeypatch.setattr(Term, "_record_task_memory", lambda _, __, usage: reported.append(usage.task_memory.used))
+    async with leading() as swarm:
+        own = await swarm.join("m1")
+        reported.clear()
+        own.samples = chain([{"t": 1}, {"t": GIB}, None], repeat({"t": 2}))
+        await asyncio.sleep(2.5 * MAX_HEARTBEAT_PAUSE)
+        assert reported == [{"t": GIB}, {"t": 2}]
+
+
+@on_virtual_time
 async def test_a_worker_that_cannot_pause_keeps_its_deadline(leading):
     async with leading() as swarm:
         own = await swarm.join("m1", may_pause=False)
@@ -167,7 +194,7 @@ async def test_memory_pressure_on_the_only_node_is_reported_within_a_second(lead
     async with leading() as swarm:
         own = await swarm.join("m1")
         for left, pressures in ((0, [NodePressure.NODE_PRESSURE_MEMORY]), (GIB, [])):
-            await asyncio.sleep(600)
+            await asyncio.sleep(603)
             own.memory_left = left
             assert await own.heartbeats_within(1.1) == 1
             assert swarm.store.nodes.get("m1").description.pressures == pressures
@@ -179,7 +206,7 @@ async def test_a_reader_gets_the_recent_usage_of_the_only_node_unless_it_hangs(l
     async with leading() as swarm:
         own = await swarm.join("m1")
         own.containers, own.is_cut_off = 7, is_cut_off
-        await asyncio.sleep(600)
+        await asyncio.sleep(5)
         await asyncio.wait_for(swarm.dispatcher.refresh_usage(), 1)
         assert swarm.dispatcher.usage("m1").containers == containers
 
@@ -215,4 +242,17 @@ async def test_deadlines_are_checked_at_most_five_times_a_second_and_still_met_e
         await asyncio.sleep(10)
         assert swarm.state("w4") == DOWN
         assert min(abs(at - deadline) for at in checks) < 0.002
-        assert min(later - earlier for earlier, later in pairwise(checks)) > 0.199
+        assert len(checks) <= 5 * (checks[-1] - checks[0])
+
+
+@pytest.mark.parametrize("left", [0.26, 0.3, 0.55])
+@on_virtual_time
+async def test_a_deadline_that_becomes_earlier_is_met_exactly(leading, checks, left):
+    async with leading() as swarm:
+        await swarm.join("m1")
+        (await swarm.join("w1")).is_cut_off = True
+        presence = swarm.dispatcher._term._presence
+        deadline = swarm.dispatcher._term._poll_at + left
+        presence._put("w1", presence._nodes["w1"], deadline)
+        await asyncio.sleep(2)
+        assert min(abs(at - deadline) for at in checks) < 0.002
