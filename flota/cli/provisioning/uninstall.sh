@@ -17,6 +17,8 @@ grep -q " /run/flota[ /]" /proc/self/mounts || rm -rf --one-file-system /run/flo
 mounted=$(grep -o " $(realpath "$state")/[^ ]*" /proc/self/mounts | grep -v "^ $(realpath "$state")/volumes\(/\|$\)" | head -n 1)
 [ -z "$mounted" ] || fail "flota is removed, but its files stay, as$mounted is mounted: unmount it, and run this again"
 find "$state/" -mindepth 1 -maxdepth 1 ! -name volumes -exec rm -rf --one-file-system {} + || exit
+# Local snapshots are copies of the volumes, which only a running flota would delete.
+rm -rf --one-file-system "$state"/volumes/.backup-* "$state/volumes/.shadows" || exit
 ls "$state/volumes" 2>/dev/null
 rmdir "$state/volumes" "$state" 2>/dev/null
 exit 0
