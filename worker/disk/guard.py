@@ -1,7 +1,7 @@
 """Keeps the node's disk from filling up: deletes archived logs, prunes caches, evicts a task, or reports the cause.
 
-It never deletes volume data or the logs of existing tasks, and never stops a standalone container. eviction.py chooses
-the task to evict.
+The snapshots that backups have kept go first. It never deletes volume data or the logs of existing tasks, and never
+stops a standalone container. eviction.py chooses the task to evict.
 """
 
 import asyncio
@@ -26,6 +26,7 @@ from flota.worker.disk.spare_space import SpareSpace
 from flota.worker.disk.usage_scan import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
 from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
+from flota.worker.volumes import idle_snapshots
 
 _log = structlog.get_logger("disk")
 # The highest expected write rate, in bytes per second. The guard polls again before writes at this rate could use up
@@ -112,7 +113,7 @@ class DiskGuard:
 
     async def _shrink_archive(self) -> tuple[Space, Space]:
         """Delete archived logs while the node could be under disk pressure, and return the resulting free space."""
-        spaces = await asyncio.to_thread(self._spaces)
+        spaces = await asyncio.to_thread(self._shrink_snapshots)
         size, files = (math.ceil(space.reserve * RELIEF) - space.free for space in spaces)
         if max(size, files) <= 0 or not await asyncio.to_thread(self._shares_disk, self._archive.directory):
             return spaces
@@ -121,6 +122,14 @@ class DiskGuard:
         except OSError as error:
             _log.warning("cannot delete archived logs on a disk that is nearly full", reason=str(error))
         return await asyncio.to_thread(self._spaces)
+
+    def _shrink_snapshots(self) -> tuple[Space, Space]:
+        """Like `_shrink_archive`, for the snapshots that backups have kept. Blocks."""
+        spaces, volumes = self._spaces(), self._state / "volumes"
+        is_scarce = any(space.free < space.reserve * RELIEF for space in spaces)
+        if is_scarce and self._shares_disk(volumes) and idle_snapshots.give_way(volumes):
+            return self._spaces()
+        return spaces
 
     async def _keep_baselines(self, now: float, spaces: Sequence[Space]) -> None:
         for space in spaces:

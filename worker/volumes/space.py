@@ -2,6 +2,7 @@
 
 That work never uses the disk's reserve, which is left for the tasks. Call `require` before the work begins. Other
 writers use the same disk meanwhile, so also charge each write to a `Meter`, or run the work inside `watching`.
+All three delete the snapshots that backups have kept before they report a lack of space.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from flota.base.files.disk_reserve import beyond_reserve, while_space_remains
 from flota.model.error_reasons import Reason
 from flota.specs.status_phrases import NO_ROOM
 from flota.specs.volumes.free_space import Size, shortage
+from flota.worker.volumes import idle_snapshots
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.tree import TransferError
@@ -37,9 +39,15 @@ def room(place: Path) -> Size:
     return Size(*beyond_reserve(place))
 
 
+def _room_for(place: Path, needed: Size) -> Size:
+    free = room(place)
+    is_short = needed.bytes > free.bytes or needed.files > free.files
+    return room(place) if is_short and idle_snapshots.give_way(place) else free
+
+
 def require(place: Path, what: str, size: int, files: int = 0) -> None:
     """Check that `size` bytes and `files` inodes fit; `what` names them in the error. Raises NoSpace, OSError."""
-    if why := shortage(what, Size(size, files), room(place)):
+    if why := shortage(what, Size(size, files), _room_for(place, Size(size, files))):
         raise NoSpace(why)
 
 
@@ -47,7 +55,7 @@ def watching(place: Path, what: str, interval: float = _POLL_INTERVAL) -> Abstra
     """Cancel the block and raise NoSpace when only the reserve is left, regardless of which process used the space."""
 
     async def has_space() -> bool:
-        return all(await asyncio.to_thread(room, place))
+        return all(await asyncio.to_thread(_room_for, place, Size(1, 1)))
 
     return while_space_remains(has_space, interval, NoSpace(_nearly_full(what)))
 
@@ -69,7 +77,7 @@ class Meter:
         """Account for a change. Call it before the change is written. Raises NoSpace, OSError."""
         size, files = cost(change)
         if size > self._bytes or files > self._files:
-            free = room(self._place)
+            free = _room_for(self._place, Size(size, files))
             if size > free.bytes or files > free.files:
                 raise NoSpace(_nearly_full(self._what))
             self._bytes, self._files = map(min, free, _MAX_UNCHECKED)

@@ -58,6 +58,7 @@ from flota.worker.volumes.backups import disk_reserve, external, restored, singl
 from flota.worker.volumes.backups.commands import commands_around, run_owed_command
 from flota.worker.volumes.backups.kept_snapshots import KeptSnapshots
 from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.idle_snapshots import PREFIX
 from flota.worker.volumes.space import NoSpace
 from flota.worker.volumes.store import Volume, VolumeNotFound, check_name
 from flota.worker.volumes.transfer.tree import UnreadableFile
@@ -65,7 +66,6 @@ from flota.worker.volumes.transfer.tree import UnreadableFile
 # Copies volumes into new directories under one freeze, which lasts at most the given number of seconds.
 TakeState = Callable[[Mapping[str, Path], float], Awaitable[None]]
 _log = structlog.get_logger("backups")
-_PREFIX = ".backup-"
 _DEFAULT_PAUSE = 5.0
 _SHARES = ("nfs", "nfs4", "cifs", "smb3")
 
@@ -107,7 +107,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         self._hostname, self._runtime, self._take_state = hostname, runtime, take_state
         self._volumes, self._copies = runtime.volumes, copies or Copies(runtime.volumes)
         self._mounts = state / "backups" / "mounts"
-        self._left = list(self._directory.glob(f"{_PREFIX}*"))
+        self._left = list(self._directory.glob(f"{PREFIX}*"))
         self._owes_no_command = asyncio.Event()
         self.kept_snapshots = KeptSnapshots(self._volumes, self._new_place)
 
@@ -340,7 +340,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         volumes.changed()
 
     def _new_place(self) -> Path:
-        return self._directory / f"{_PREFIX}{secrets.token_hex(8)}"
+        return self._directory / f"{PREFIX}{secrets.token_hex(8)}"
 
     @asynccontextmanager
     async def _workspace(self) -> AsyncIterator[Path]:

@@ -5,6 +5,7 @@ any of these differ. In a new snapshot they all do. In a kept one, only the file
 the helper finds changes as it does for a sync cycle (transfer/differ.py).
 
 A snapshot is kept only after its backup has succeeded. The next worker deletes it, so none is used after a crash.
+Between backups, other work that needs its space deletes it (idle_snapshots.py).
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from pathlib import Path
 from flota.base.background import in_thread, to_the_end
 from flota.specs.volumes.free_space import Size
 from flota.worker.runtime import mounts
-from flota.worker.volumes import space
+from flota.worker.volumes import idle_snapshots, space
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import system, tree
 from flota.worker.volumes.transfer.mirror import INDEX
@@ -59,8 +60,9 @@ class KeptSnapshots:
         unused = [earlier.place] if earlier else []
         sizes = [size, *(one.size for one in self._kept.values())]
         try:
+            is_usable = earlier is not None and await in_thread(idle_snapshots.claim, earlier.place)
             if size.files >= _MIN_FILES and await asyncio.to_thread(self._may_keep, name, created, sizes):
-                if earlier and earlier.created == created and not afresh:
+                if earlier and is_usable and earlier.created == created and not afresh:
                     await asyncio.sleep(earlier.since + _CTIME_STEP - now())
                     place = earlier.place
                 else:
@@ -71,8 +73,7 @@ class KeptSnapshots:
             else:
                 await _delete(unused)
             yield place
-            has_index = place is not None and await asyncio.to_thread(_has_index, place)
-            if has_index and name not in self._kept:
+            if place is not None and await in_thread(_offer, place, size) and name not in self._kept:
                 self._kept[name] = _Kept(unused.pop(), size, created, now())
                 self._has_any.set()
         finally:
@@ -85,6 +86,7 @@ class KeptSnapshots:
             for name, kept in list(self._kept.items()):
                 sizes = [one.size for one in self._kept.values()]
                 may_stay = await asyncio.to_thread(self._may_keep, name, kept.created, sizes)
+                may_stay = may_stay and await asyncio.to_thread(idle_snapshots.is_offered, kept.place)
                 age = asyncio.get_running_loop().time() - kept.since
                 if self._kept.get(name) is kept and (not may_stay or age > _LIFETIME):
                     await _delete([self._kept.pop(name).place])
@@ -106,8 +108,13 @@ class KeptSnapshots:
         return False
 
 
-def _has_index(place: Path) -> bool:
-    return (place / INDEX).exists() and (place / INDEX).stat().st_size > 0
+def _offer(place: Path, size: Size) -> bool:
+    """Mark the snapshot as idle. Returns False if it cannot be kept."""
+    with suppress(OSError):
+        if (place / INDEX).stat().st_size:
+            idle_snapshots.offer(place, size)
+            return True
+    return False
 
 
 async def _delete(places: list[Path]) -> None:

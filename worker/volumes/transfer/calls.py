@@ -28,7 +28,7 @@ from flota.v1.volume_transfers_pb2 import (
 )
 from flota.worker.images.store import ImageStore
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import disk_errors, failure_marks, space
+from flota.worker.volumes import disk_errors, failure_marks, idle_snapshots, space
 from flota.worker.volumes.copy_store import Copies, copy_name
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import incoming, journal, requirements, resumption, sessions, tree
@@ -82,6 +82,10 @@ class TransferCalls:
         answer = MeasureVolumesResponse(free_bytes=free_bytes, free_files=free_files)
         with suppress(OSError):
             answer.has_reflinks = not states_only and has_reflinks(directory)
+        # A transfer deletes these snapshots if it needs their space. Clones may have no blocks of their own.
+        for size in idle_snapshots.sizes(directory).values():
+            answer.free_bytes += 0 if answer.has_reflinks else size.bytes
+            answer.free_files += size.files
         for name in names:
             for uses, local_name in ((answer.volumes, name), (answer.copies, copy_name(name))):
                 if (volume := self._volumes.get(local_name)) is None:

@@ -4,6 +4,7 @@ import asyncio
 import mmap
 import os
 import shutil
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
@@ -16,14 +17,17 @@ from flota.integrations.restic.repository import Repository
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes.free_space import Size
 from flota.v1.backups_pb2 import BackupRepository, SaveVolumeRequest
+from flota.worker.disk.guard import DiskGuard, Space
 from flota.worker.runtime import mounts
-from flota.worker.volumes import space
+from flota.worker.volumes import idle_snapshots, space
 from flota.worker.volumes.backups import kept_snapshots
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.copies import snapshot_program
 from flota.worker.volumes.store import Volume, Volumes
-from flota.worker.volumes.transfer import differ, helper, system
+from flota.worker.volumes.transfer import differ, frames, helper, system
+from flota.worker.volumes.transfer.calls import TransferCalls
 from flota.worker.volumes.transfer.mirror import INDEX
+from tests.released.disks import HERE
 from tests.unit.worker.volumes.backups.test_single_files import CHEAP_KEYS, contents, write
 from tests.unit.worker.volumes.backups.worker import CREATED
 
@@ -171,6 +175,21 @@ async def test_a_backup_succeeds_if_the_disk_has_no_room_for_the_index(node, mon
     assert not node.kept()
 
 
+@pytest.mark.needs("restic", "root")
+async def test_backups_continue_the_history_of_0_10_0(node):
+    unpack = ["tar", "-C", node.state, "--xattrs", "--xattrs-include=*", "-xJf", HERE / "0.10.0/nas.tar.xz"]
+    await asyncio.to_thread(subprocess.run, unpack, check=True)
+    plan = {"cluster_id": "c", "scheduled_by": "db", "plan": {"keep_last": 3}}
+    for rows in ("three", "four"):
+        write(node.data, rows=rows)
+        await node.back_up(**plan)
+    repository, found = Repository(node.access("nas")), []
+    for snapshot in await repository.snapshots():
+        await repository.restore(snapshot.id, node.state / "listed" / snapshot.id, sparse=False)
+        found.append((node.state / "listed" / snapshot.id / "_data/rows").read_text())
+    assert found == ["two", "three", "four"]
+
+
 @pytest.fixture
 def kept(volumes):
     return kept_snapshots.KeptSnapshots(volumes, lambda: volumes.directory / f".backup-{os.urandom(4).hex()}")
@@ -212,7 +231,7 @@ async def test_a_snapshot_is_not_updated_within_the_second_of_its_last_backup(ke
     assert 0 < sleep.await_args.args[0] < 1000
 
 
-@pytest.mark.parametrize("why", ["removed", "replaced", "full", "old"])
+@pytest.mark.parametrize("why", ["removed", "replaced", "full", "old", "claimed"])
 async def test_a_kept_snapshot_is_deleted(kept, volumes, monkeypatch, why):
     def delete(place):
         loop.call_soon_threadsafe(deleted.put_nowait, place)
@@ -226,7 +245,63 @@ async def test_a_kept_snapshot_is_deleted(kept, volumes, monkeypatch, why):
         volumes.write(Volume("data", "2026-02-02T00:00:00+00:00"))
     elif why == "full":
         monkeypatch.setattr(space, "room", lambda _: Size(999, 1000))
+    elif why == "claimed":
+        idle_snapshots.claim(place)
     monkeypatch.setattr(mounts, "delete", delete)
     running = asyncio.create_task(kept.run())
     assert await deleted.get() == place
     await cancel(running)
+
+
+async def work(how, directory):
+    if how == "require":
+        space.require(directory, "the work", 1)
+    elif how == "meter":
+        space.Meter(directory, "the work").charge(frames.Change(frames.DATA, "", 0, b"x"))
+    else:
+        async with space.watching(directory, "the work", interval=0):
+            await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("how", ["require", "meter"])
+async def test_a_kept_snapshot_gives_way_only_to_work_that_needs_its_space(kept, volumes, monkeypatch, how):
+    place, directory = await use(kept), volumes.directory / ".shadows/token/other"
+    await work(how, directory)
+    assert place.exists()
+    monkeypatch.setattr(space, "room", lambda _: Size(0, 0) if place.exists() else Size(10_000, 100))
+    await work(how, directory)
+    assert await use(kept) not in (None, place)
+
+
+@pytest.mark.parametrize("how", ["require", "meter", "watching"])
+async def test_a_snapshot_does_not_give_way_during_its_backup(kept, volumes, monkeypatch, how):
+    place = await use(kept)
+    async with kept.place("data", CREATED, SMALL, afresh=False):
+        monkeypatch.setattr(space, "room", lambda _: Size(0, 0))
+        with pytest.raises(space.NoSpace):
+            await work(how, volumes.directory)
+        assert place.exists()
+    with pytest.raises(space.NoSpace):
+        await work(how, volumes.directory)
+    assert not place.exists()
+
+
+async def test_a_snapshot_that_is_being_deleted_is_not_used(kept):
+    place = await use(kept)
+    assert idle_snapshots.claim(place)
+    assert (await use(kept) in (None, place), place.exists()) == (False, False)
+
+
+async def test_a_move_counts_a_kept_snapshot_as_free(kept, volumes, monkeypatch):
+    monkeypatch.setattr(space, "room", lambda _: Size(1000, 100))
+    await use(kept)
+    free = TransferCalls._measure(SimpleNamespace(_volumes=volumes), [], states_only=True)
+    assert (free.free_bytes, free.free_files) == (1100, 110)
+
+
+@pytest.mark.parametrize(("free", "stays"), [(1000, True), (49, False)])
+async def test_a_kept_snapshot_gives_way_before_a_task_is_evicted(kept, tmp_path, free, stays):
+    place, guard = await use(kept), DiskGuard(tmp_path, None, None, None, None, None)
+    guard._spaces = lambda: (Space("bytes", 1000, 1000, 50), Space("files", 1000, free if place.exists() else 1000, 50))
+    spaces = await guard._shrink_archive()
+    assert (spaces[1].free, place.exists()) == (1000, stays)
