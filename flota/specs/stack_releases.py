@@ -101,8 +101,10 @@ def state_name(state: State) -> str:
     return Release.State.Name(state).removeprefix("STATE_").lower().replace("_", " ")
 
 
-def way_back(stack: str) -> Fix:
-    """Return the step that rolls an unfinished release back."""
+def way_back(stack: str, *, can_go_back: bool) -> Fix:
+    """Return the step that rolls an unfinished release back, or what is left to do without an earlier version."""
+    if not can_go_back:
+        return Fix("there is no earlier version to go back to: correct the stack's file, or remove the stack")
     return "to go back: " + offer(f"flota stack abort {shell_words(stack)}")
 
 
@@ -111,25 +113,28 @@ def sync_remedy(stack: str) -> Fix:
     return "which overwrites rollbacks and other changes by hand: " + offer(f"flota stack sync {shell_words(stack)}")
 
 
-def ways_out(stack: str) -> list[Fix]:
+def ways_out(stack: str, *, can_go_back: bool) -> list[Fix]:
     """Return the way on and the way back from a release whose update is paused."""
-    return ["to go on, which stops old tasks: " + offer(f"flota stack promote {shell_words(stack)}"), way_back(stack)]
+    way_on = "to go on, which stops old tasks: " + offer(f"flota stack promote {shell_words(stack)}")
+    return [way_on, way_back(stack, can_go_back=can_go_back)]
 
 
-def ways_out_of_failed_job(stack: str, *, is_followed: bool) -> list[Fix]:
+def ways_out_of_failed_job(stack: str, *, is_followed: bool, can_go_back: bool) -> list[Fix]:
     """Return the ways out of a release that a failed job holds. A promotion would not run the job again."""
     if is_followed:
-        return ["to run the job again, " + sync_remedy(stack), way_back(stack)]
-    return [Fix("to run the job again: deploy the stack again"), way_back(stack)]
+        return ["to run the job again, " + sync_remedy(stack), way_back(stack, can_go_back=can_go_back)]
+    return [Fix("to run the job again: deploy the stack again"), way_back(stack, can_go_back=can_go_back)]
 
 
-def ways_out_of_hold(stack: str, held: Release | FollowStatus.Run, *, is_followed: bool) -> list[Fix]:
+def ways_out_of_hold(
+    stack: str, held: Release | FollowStatus.Run, *, is_followed: bool, can_go_back: bool
+) -> list[Fix]:
     """Return the way on and the way back from a release that is held for any reason."""
     if held.has_failed_job:
-        return ways_out_of_failed_job(stack, is_followed=is_followed)
+        return ways_out_of_failed_job(stack, is_followed=is_followed, can_go_back=can_go_back)
     if held.refuses_promotion:
-        return [Fix("to go on: remove the cause"), way_back(stack)]
-    return ways_out(stack)
+        return [Fix("to go on: remove the cause"), way_back(stack, can_go_back=can_go_back)]
+    return ways_out(stack, can_go_back=can_go_back)
 
 
 def mix_of(release: Release) -> str:

@@ -117,7 +117,9 @@ def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: str = "") 
     run.release.refuses_promotion = not _can_promote(tx, run)
     run.release.has_failed_job = _has_failed_job(tx, run)
     if ends_wait:
-        usual_way_on, way_back = as_lines(ways_out_of_hold(run.stack, run.release, is_followed=run.unattended))
+        can_go_back = rollback.is_possible(tx, run)
+        ways = ways_out_of_hold(run.stack, run.release, is_followed=run.unattended, can_go_back=can_go_back)
+        usual_way_on, way_back = as_lines(ways)
         run.failure = run.release.reason
         run.advice[:] = [f"The release is held. {way_on or usual_way_on}", way_back]
     history.set_outcome(tx, run, run.release.reason if run.release.has_failed else f"held: {run.release.reason}")
@@ -231,10 +233,10 @@ def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
     """Accept the canaries of a stack's release, and resume its paused updates. Raises FailedPrecondition."""
     run = _decided_run(tx, op, "PromoteStack", name, Event.PROMOTE)
     if not _can_promote(tx, run):
-        raise FailedPrecondition(
-            f"the release of stack {name} cannot be promoted: {run.release.reason}; "
-            f"remove the cause, or run: flota stack abort {shell_words(name)}"
-        )
+        refusal = f"the release of stack {name} cannot be promoted: {run.release.reason}"
+        if not rollback.is_possible(tx, run):
+            raise FailedPrecondition(f"{refusal}; remove the cause, or correct the stack's file")
+        raise FailedPrecondition(f"{refusal}; remove the cause, or run: flota stack abort {shell_words(name)}")
     for service in _awaiting_promotion(tx, run):
         if service.gate.stage == Gate.STAGE_CANARY:
             update_controls.promote_update(tx, op, service.id, one_step=False)

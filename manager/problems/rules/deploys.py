@@ -103,10 +103,16 @@ def releasing_stack(view: View, service: Service) -> str:
     return stack.name if any(member.id == service.id for member in stack.release.members) else ""
 
 
+def can_go_back(view: View, name: str) -> bool:
+    """Whether an abort of the stack's release would roll anything back."""
+    stack, services = view.store.stacks.by_name(name), view.store.services.by("stack", name)
+    return stack is not None and stack_releases.has_way_back(stack.release, (service.id for service in services))
+
+
 def _ways_out(view: View, service: Service) -> Fix:
     """Return the commands that the deploy or the update has printed when it paused."""
     stack = releasing_stack(view, service)
-    return joined(stack_releases.ways_out(stack) if stack else ways_out(service))
+    return joined(stack_releases.ways_out(stack, can_go_back=can_go_back(view, stack)) if stack else ways_out(service))
 
 
 def _outcome_of_failure(service: Service) -> str:
@@ -158,8 +164,10 @@ def followed_stacks(view: View) -> Findings:
             yield COMMIT_FAILED.undecided(subject)
         if status.run.state == Release.STATE_HELD:
             text = f"the release of stack {stack.name} is held: {status.run.reason}"
-            fix = joined(stack_releases.ways_out_of_hold(stack.name, status.run, is_followed=True))
-            yield RELEASE_HELD.problem(subject, text, fix, episode=status.run.id)
+            ways = stack_releases.ways_out_of_hold(
+                stack.name, status.run, is_followed=True, can_go_back=can_go_back(view, stack.name)
+            )
+            yield RELEASE_HELD.problem(subject, text, joined(ways), episode=status.run.id)
         if status.unset_variables:
             places = ", ".join(f"{name} ({place})" for name, place in sorted(status.unset_variables.items())[:8])
             text = f"stack {stack.name} runs with empty values for variables that are not set: {places}"

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.rollout.dependencies import unmet_dependencies
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, each_service
+from flota.manager.problems.rules.deploys import can_go_back
 from flota.manager.store import ReadTables, tasks_of
 from flota.model.command_lines import shell_words
 from flota.model.task_states import ORCHESTRATED, is_terminal
@@ -69,9 +70,8 @@ def _fix(view: View, job: Service) -> Fix:
     holds_release = stack.release.state == Release.STATE_HELD and stack.release.failed_service_id == job.id
     # A followed stack has the problem release-held.
     if holds_release and view.store.followed_stacks.by_name(stack.name) is None:
-        return joined(
-            [offer(f"flota logs {shell_words(name)}"), *ways_out_of_failed_job(stack.name, is_followed=False)]
-        )
+        ways = ways_out_of_failed_job(stack.name, is_followed=False, can_go_back=can_go_back(view, stack.name))
+        return joined([offer(f"flota logs {shell_words(name)}"), *ways])
     again = "run" if is_scheduled(job) else "update --force"
     return (
         offer(f"flota logs {shell_words(name)}")

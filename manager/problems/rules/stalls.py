@@ -21,11 +21,12 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
-from flota.manager.problems.rules.deploys import releasing_stack
+from flota.manager.problems.rules.deploys import can_go_back, releasing_stack
 from flota.manager.store import tasks_of
 from flota.model.command_lines import shell_words
 from flota.model.task_states import ORCHESTRATED, is_release, is_terminal, is_wanted
 from flota.model.volumes.volume_moves import is_moving
+from flota.specs import stack_releases
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
 from flota.specs.ownership import STACK
@@ -99,6 +100,8 @@ def stalled_update(view: View, service: Service) -> Findings:
 def _giving_up(view: View, service: Service) -> Fix:
     """Return the last step of a stalled update's fix."""
     if stack := releasing_stack(view, service):
+        if not can_go_back(view, stack):
+            return "; " + stack_releases.way_back(stack, can_go_back=False)
         return "; to give the release up: " + offer(f"flota stack abort {shell_words(stack)}")
     return "; to give the update up: " + offer(f"flota service rollback {shell_words(service.spec.annotations.name)}")
 

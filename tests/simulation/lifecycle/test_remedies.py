@@ -117,7 +117,7 @@ WITHOUT_ROW = {
     # This only lets a suspended stack deploy commits again.
     "flota stack resume {}; ",
     # The table aborts a held release after the deploy's own message.
-    "the release of stack {} cannot be promoted: {}; remove the cause, or run: flota stack abort {}",
+    "{}; remove the cause, or run: flota stack abort {}",
     # The user has asked to go back, and these name the command for that.
     "service {} has no unfinished update; to go back: flota service rollback {}",
     "service {} is already rolling back; for another version: flota service rollback --to N {}",

@@ -200,6 +200,8 @@ async def test_a_commit_is_held_until_its_stopped_dependency_is_started():
         assert problem.fix.endswith("to go on: remove the cause; to go back: flota stack abort shop")
         stack = world.store.followed_stacks.by_name("shop")
         control = MagicMock(ListFollowedStacks=AsyncMock(return_value=ListFollowedStacksResponse(stacks=[stack])))
+        control.GetStack = AsyncMock(return_value=MagicMock(release=release.newest(world.store, "shop")))
+        control.ListServices = AsyncMock(return_value=MagicMock(services=list(world.store.services)))
         with pytest.raises(NotConverged, match="To go back: flota stack abort shop"):
             await until_polled(MagicMock(control=control), stack, print)
         with pytest.raises(FailedPrecondition, match="remove the cause, or run: flota stack abort shop"):

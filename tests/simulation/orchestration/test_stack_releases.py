@@ -206,6 +206,14 @@ async def test_a_held_commit_names_the_command_that_tries_again(failing, way_on)
 
 
 @on_virtual_time
+async def test_a_held_first_commit_offers_no_abort():
+    async with shop() as world:
+        await world.follow(file(web=app("bad")), holds_failures=True)
+        [problem] = await found(world.store, world.clock.now(), "release-held")
+        assert ("no earlier version to go back to" in problem.fix, problem.commands.lines) == (True, [])
+
+
+@on_virtual_time
 async def test_a_failed_job_is_not_run_again_and_its_dependents_keep_their_version():
     after = {"migrate": {"condition": "service_completed_successfully"}}
     async with shop() as world:

@@ -152,6 +152,11 @@ def test_a_crash_in_the_first_deploy(swarm, deploy):
     )
 
 
+def test_a_first_deploy_that_cannot_be_promoted_offers_no_abort(deploy, say):
+    deploy("crash")
+    assert ending(say("stack promote shop")).endswith("remove the cause, or correct the stack's file\n")
+
+
 def test_a_failed_migration(swarm, deploy, say, tmp_path):
     def fix_of_job():
         [problem] = swarm.run(found(swarm.cluster.store, swarm.cluster.clock.now(), "job-failed"))

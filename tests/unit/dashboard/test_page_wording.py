@@ -33,7 +33,7 @@ async def test_a_refusal_names_a_button(site: Site) -> None:
 
 
 def test_a_command_with_a_button_becomes_that_button() -> None:
-    assert [for_page(str(way)).partition(": ")[2] for way in ways_out("shop")] == [
+    assert [for_page(str(way)).partition(": ")[2] for way in ways_out("shop", can_go_back=True)] == [
         "press “Promote” on the stack's page",
         "press “Abort” on the stack's page",
     ]
