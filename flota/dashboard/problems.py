@@ -11,7 +11,7 @@ from flota.dashboard.page_output import for_user
 from flota.dashboard.pages import CLUSTER, browser_session_of, segment
 from flota.dashboard.remedies import Remedy, remedies
 from flota.dashboard.tones import tone_of
-from flota.specs.problems import by_cause, is_advice, is_expected, may_see, severity_word
+from flota.specs.problems import by_cause, critical_first, is_advice, is_expected, may_see, severity_word
 from flota.specs.wording import brief
 from flota.v1.problems_pb2 import Problem
 
@@ -72,9 +72,9 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown
     groups = []
     for cause, *consequences in by_cause(visible_problems(request)):
         if matches(cause):
-            groups.append([cause, *consequences])
+            groups.append([cause, *critical_first(consequences)])
         elif matching := list(filter(matches, consequences)):
-            groups.append([cause, *matching])
+            groups.append([cause, *critical_first(matching)])
     groups.sort(key=lambda group: tone_of(group, "") != "bad")
     shown = [group[: 1 + _MAX_CONSEQUENCES] for group in groups[:_MAX_CAUSES]]
     return ProblemList(

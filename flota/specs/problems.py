@@ -72,13 +72,15 @@ def by_urgency(problems: Iterable[Problem]) -> list[Problem]:
     return [one for group in by_cause([ordered[index] for *_, index in sorted(ranks)]) for one in group]
 
 
-def by_cause(problems: Sequence[Problem]) -> list[list[Problem]]:
-    """Group the problems, keeping their order. Each group has a cause, followed by its consequences.
+def critical_first(consequences: Iterable[Problem]) -> list[Problem]:
+    """Sort consequences for a list that shows only the first few. Critical ones come first even while pending."""
+    return sorted(consequences, key=lambda one: not is_urgent(one) or one.severity < Problem.SEVERITY_CRITICAL)
 
-    Critical consequences come first even while they are pending, because lists show only the first few.
-    """
+
+def by_cause(problems: Sequence[Problem]) -> list[list[Problem]]:
+    """Group the problems, keeping their order. Each group has a cause, followed by its consequences."""
     groups: dict[str, list[Problem]] = {one.id: [] for one in problems if one.id and not one.cause}
-    for one in sorted(problems, key=lambda one: not is_urgent(one) or one.severity < Problem.SEVERITY_CRITICAL):
+    for one in problems:
         if one.cause in groups:
             groups[one.cause].append(one)
     return [[one, *groups.get(one.id, ())] for one in problems if one.cause not in groups]

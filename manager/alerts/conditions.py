@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 
 from flota.manager.problems.loop import ProblemList
-from flota.specs.problems import by_cause, is_advice, is_alarm
+from flota.specs.problems import by_cause, critical_first, is_advice, is_alarm
 from flota.v1.problems_pb2 import Problem
 
 
@@ -38,7 +38,7 @@ def conditions_of(listed: ProblemList) -> dict[str, Condition]:
     """
     found = dict.fromkeys(listed.undecided, Condition(unknown=True))
     for cause, *consequences in by_cause([one for one in listed.problems if not is_advice(one)]):
-        texts = tuple(one.text for one in consequences if not one.muted)
+        texts = tuple(one.text for one in critical_first(consequences) if not one.muted)
         found[cause.id] = replace(_condition(cause), consequences=texts)
         for one in consequences:
             found[one.id] = replace(_condition(one), cause="" if one.muted or cause.muted else cause.id)

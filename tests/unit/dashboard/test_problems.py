@@ -7,6 +7,7 @@ import pytest
 from flota.client.services import change
 from flota.dashboard.cluster import list_problems
 from flota.dashboard.tones import tone_of
+from flota.specs.problems import by_cause
 from flota.specs.rollout.updates import is_paused
 from flota.v1.control_pb2 import PauseUpdateRequest
 from flota.v1.problems_pb2 import Problem
@@ -161,3 +162,5 @@ async def test_critical_consequences_come_before_warnings_and_are_not_cut_off(ro
     page = await routed.get("/")
     assert re.findall(r"(\w+) is broken", page) == ["w1", "down", *(f"image{number}" for number in range(9))]
     assert "and 6 more" in page
+    # The order of `flota status` is part of its output.
+    assert by_cause(routed.cluster.problems)[0][1].name == "image0"
