@@ -63,12 +63,17 @@ async def done(request: web.Request, text: str, back: str = "", *, tone: str = "
     return web.Response(status=303, headers={"Location": own_path(back or await field_of(request, "back"))})
 
 
+def is_sent_by_script(request: web.Request) -> bool:
+    """Whether flota.js has sent the form, and stays on its page."""
+    return request.headers.get("Accept") == "text/plain"
+
+
 async def refuse(request: web.Request, reason: str) -> web.StreamResponse:
     """Redirect to the page of the form, which shows the reason and what was typed.
 
     No page may receive a file or a secret's content. flota.js sends such forms itself, and gets only the reason.
     """
-    if request.headers.get("Accept") == "text/plain":
+    if is_sent_by_script(request):
         return web.Response(status=422, text=for_page(reason))
     fields = {name: value for name, value in (await request.post()).items() if isinstance(value, str)}
     if request.match_info.get("kind") == "secrets":

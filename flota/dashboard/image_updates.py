@@ -79,6 +79,7 @@ async def take_newest(
 
 
 @routes.post("/services/{name}/newest")
+@routes.post("/services/{name}/newest/check")
 async def newest(request: web.Request) -> web.StreamResponse:
     """Update the service to its newest image when the user clicks the button."""
     name = request.match_info["name"]

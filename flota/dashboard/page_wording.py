@@ -14,6 +14,7 @@ _PHRASES = {
     "to run that one: --image": "to run that one, set the image to",
     "a new user needs a role (--role)": "use “Invite” to add a user",
     "leave out role and stacks, or change them with flota user update": "use “Invite again” or “Change” in that row",
+    "is stopped: run flota service start": "is stopped: press “Start”",
     "restore it without --in-place": "restore it “Into a new volume”",
     "say which with --node": "only the command line can choose among them",
     "--node chooses among": "only the command line can choose among",

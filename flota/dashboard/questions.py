@@ -2,20 +2,26 @@
 
 The handler of a form first calls `confirm` or `confirm_warnings` with the findings of a dry run. Unless the form
 confirms these findings, the call ends the request with a page that shows them, and that submits the form again.
+
+flota.js asks some questions in a dialog instead, and gets the findings as JSON: for a form with a secret, and from the
+path ACTION/check of a button that has its own question. A request to that path never takes the action.
 """
 
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from aiohttp import web
 
-from flota.dashboard.actions import CONFIRMED, field_of, own_path
+from flota.dashboard.actions import CONFIRMED, field_of, is_sent_by_script, own_path
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.pages import show
-from flota.specs.findings import Severity, at_least, by_severity
+from flota.specs.findings import Severity, at_least, by_severity, grouped
+from flota.specs.wording import brief
 from flota.stacks.plan import Step
 
 _ANSWER = "confirmed"
@@ -26,13 +32,18 @@ async def confirm(
 ) -> None:
     """Return if the user has confirmed these findings and planned steps. Otherwise raise HTTPOk with the question.
 
-    The page repeats the form's fields, so a form with a secret must not ask.
+    The page repeats the form's fields, so a form with a secret may ask only if `is_sent_by_script`.
     """
     findings = by_severity(warnings)
     digest, answer = _digest(findings, steps), await field_of(request, _ANSWER)
-    if answer == digest:
-        request[CONFIRMED] = frozenset(findings)
+    if answer == digest and not _only_checks(request):
+        # A dry run of several changes names their services. The response to a single change does not.
+        request[CONFIRMED] = frozenset([*findings, *(finding.but(service="") for finding in findings)])
         return
+    if _only_checks(request) or is_sent_by_script(request):
+        texts = [brief(for_page(finding)) for finding in grouped(findings)]
+        dialog = {"question": question, "findings": texts, _ANSWER: digest}
+        raise web.HTTPOk(text=json.dumps(dialog), content_type="application/json")
     form = await request.post()
     shown = {
         "question": question,
@@ -55,8 +66,12 @@ async def confirm(
 
 async def confirm_warnings(request: web.Request, question: str, button: str, warnings: Sequence[str]) -> None:
     """Like `confirm`, but return at once if no finding is a warning."""
-    if at_least(Severity.WARNING, warnings):
+    if at_least(Severity.WARNING, warnings) or _only_checks(request):
         await confirm(request, question, button, warnings)
+
+
+def _only_checks(request: web.Request) -> bool:
+    return request.path.endswith("/check")
 
 
 def _digest(findings: Iterable[str], steps: Iterable[Step]) -> str:

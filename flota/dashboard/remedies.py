@@ -22,13 +22,15 @@ from flota.v1.types_pb2 import NodeState
 class Remedy(NamedTuple):
     """A button that posts `fields` to `url` after `question` is confirmed. With neither of them it is a link.
 
-    A button has no question if its action always asks (questions.py).
+    A button has no question if its action always asks (questions.py). With `warns`, the question follows the
+    action's warnings.
     """
 
     label: str
     url: str
     question: str = ""
     fields: Mapping[str, str] | None = None
+    warns: bool = False
 
 
 def remedies(problem: Problem, cluster: Watched, rights: Rights) -> list[Remedy]:
@@ -70,14 +72,14 @@ def _for_viewers(command: list[str], cluster: Watched) -> Iterator[Remedy]:
 def _for_services(command: list[str], name: str, cluster: Watched) -> Iterator[Remedy]:
     url = f"/services/{segment(name)}"
     if command == ["service", "scale", f"{name}=1"]:
-        yield Remedy("Scale to 1", f"{url}/scale", f"Scale {name} to 1 replica?", {"replicas": "1"})
+        yield Remedy("Scale to 1", f"{url}/scale", f"Scale {name} to 1 replica?", {"replicas": "1"}, warns=True)
     if command[-1:] != [name]:
         return
     match command[:-1]:
         case ["service", "restart"] | ["service", "update", "--force"]:
-            yield Remedy("Restart", f"{url}/restart", f"Replace all tasks of {name}?")
+            yield Remedy("Restart", f"{url}/restart", f"Replace all tasks of {name}?", warns=True)
         case ["service", "stop"]:
-            yield Remedy("Stop", f"{url}/stop", f"Stop all tasks of {name}?")
+            yield Remedy("Stop", f"{url}/stop", f"Stop all tasks of {name}?", warns=True)
         case ["service", "run"]:
             yield Remedy("Run again", f"{url}/run", f"Run {name} now?")
         case ["service", "resume"]:

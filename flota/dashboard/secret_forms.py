@@ -10,14 +10,17 @@ from aiohttp import web
 
 from flota.client import lookup, services
 from flota.client.errors import ClientError
+from flota.client.findings import findings_of
 from flota.client.retry import retry_on_conflict
 from flota.client.stacks.inventory import history
-from flota.dashboard.actions import done, field_of, warner
+from flota.dashboard.actions import done, field_of, is_sent_by_script, warner
 from flota.dashboard.pages import CLUSTER, session_of
+from flota.dashboard.questions import confirm_warnings
 from flota.dashboard.resources import resource_rows
 from flota.dashboard.uses import Uses, UsesById
 from flota.specs import versions
 from flota.specs.errors import BadValue
+from flota.specs.findings import Finding
 from flota.specs.ownership import FINGERPRINT, STACK
 from flota.stacks.pruning import entry
 from flota.stacks.translation.names import check_stack_name
@@ -107,11 +110,13 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     users = [one for one in tables.services.values() if one.spec.annotations.name in row.users]
     users = await _without_pinned(request, old, users)
 
-    async def check() -> None:
+    async def check() -> list[Finding]:
         current = [await lookup.service(session, one.id) for one in users]
-        await session.control.CheckChanges(_trial(spec, former, current))
+        return findings_of(await session.control.CheckChanges(_trial(spec, former, current)))
 
-    await retry_on_conflict(check)
+    findings = await retry_on_conflict(check)
+    if is_sent_by_script(request):
+        await confirm_warnings(request, f"Rotate {former}?", "Rotate", findings)
     new_id = await _create(request, spec)
     for service in users:
         try:

@@ -392,6 +392,7 @@ async def update_findings(request: web.Request, service: Service, update: Update
 
 
 @routes.post("/services/{name}/scale")
+@routes.post("/services/{name}/scale/check")
 async def scale(request: web.Request) -> web.StreamResponse:
     """Change the number of replicas."""
     wanted, name = await field_of(request, "replicas"), request.match_info["name"]
@@ -407,6 +408,7 @@ async def scale(request: web.Request) -> web.StreamResponse:
 
 
 @routes.post("/services/{name}/{verb:restart|stop|start}")
+@routes.post("/services/{name}/{verb:restart|stop}/check")
 async def run(request: web.Request) -> web.StreamResponse:
     """Restart, stop or start the service's tasks."""
     name = request.match_info["name"]
@@ -417,9 +419,8 @@ async def run(request: web.Request) -> web.StreamResponse:
     }
     verb, service = request.match_info["verb"], await lookup.service(session_of(request), name)
     (apply, text), spec = verbs[verb], copy.deepcopy(service.spec)
-    if apply(spec):
-        findings = await update_findings(request, service, UpdateServiceRequest(spec=spec))
-        await confirm_warnings(request, f"{verb.capitalize()} {name}?", verb.capitalize(), findings)
+    findings = await update_findings(request, service, UpdateServiceRequest(spec=spec)) if apply(spec) else []
+    await confirm_warnings(request, f"{verb.capitalize()} {name}?", verb.capitalize(), findings)
     await change(session_of(request), name, apply, warner(request))
     return await done(request, text)
 

@@ -195,28 +195,45 @@ if (editor) addEventListener("beforeunload", (event) => {
 });
 
 // --- forms ---
-document.addEventListener("submit", (event) => {
-  const form = event.target;
-  const question = form.dataset.ask;
-  if (!question) return;
-  event.preventDefault();
+function isConfirmed(question, findings = []) {
   const ask = $("#ask");
+  const paragraph = (textContent) => Object.assign(document.createElement("p"), { className: "warning", textContent });
+  $("#ask-findings").replaceChildren(...findings.map(paragraph));
   $("#ask-text").textContent = question;
   ask.returnValue = "";
   ask.showModal();
+  return new Promise((resolve) => { ask.onclose = () => resolve(ask.returnValue === "yes"); });
+}
+const post = (url, body, headers) => fetch(url, { method: "POST", body, headers, redirect: "manual" }).catch(() => null);
+// The findings of a dry run, and the value that confirms them (questions.py).
+const dryRunOf = (answer) => (answer?.headers.get("Content-Type")?.startsWith("application/json") ? answer.json() : null);
+document.addEventListener("submit", async (event) => {
+  const question = event.target.dataset.ask;
+  if (!question) return;
+  event.preventDefault();
   // Clone the form: while the confirmation is open, a live update could point the original at another object.
-  const asked = form.cloneNode(true);
-  asked.hidden = true;
-  delete asked.dataset.ask;
-  ask.onclose = () => { if (ask.returnValue === "yes") document.body.appendChild(asked).requestSubmit(); };
+  const form = event.target.cloneNode(true);
+  form.hidden = true;
+  delete form.dataset.ask;
+  const answer = "warns" in form.dataset ? await post(`${form.action}/check`, new URLSearchParams(new FormData(form))) : null;
+  // The action is refused, or would change nothing. The next page says so.
+  if (answer?.type === "opaqueredirect") return location.reload();
+  const dryRun = await dryRunOf(answer);
+  if (dryRun) form.append(Object.assign(document.createElement("input"), { name: "confirmed", value: dryRun.confirmed }));
+  if (await isConfirmed(question, dryRun?.findings)) document.body.appendChild(form).requestSubmit();
 });
 // No page may receive a file or a secret's content. To keep them after a refusal, stay on the page while they are sent.
 addEventListener("submit", async (event) => {
   const form = event.target;
   if (event.defaultPrevented || form.enctype !== "multipart/form-data") return;
   event.preventDefault();
-  const request = { method: "POST", body: new FormData(form), headers: { Accept: "text/plain" }, redirect: "manual" };
-  const answer = await fetch(form.action, request).catch(() => null);
+  const fields = new FormData(form);
+  const send = () => post(form.action, fields, { Accept: "text/plain" });
+  let answer = await send();
+  for (let dryRun; (dryRun = await dryRunOf(answer)); answer = await send()) {
+    if (!(await isConfirmed(dryRun.question, dryRun.findings))) return allowSending();
+    fields.set("confirmed", dryRun.confirmed);
+  }
   if (answer?.type === "opaqueredirect") {
     form.reset();
     location.href = form.elements.back.value;

@@ -40,6 +40,9 @@ def file(image: str = f"web:1@{digest(1)}", more: str = "", constraint: str = "n
 
 
 CRASHING = file(f"crash@{digest(9)}")
+ALL_AT_ONCE = file("web:1", "      replicas: 2\n    ports: ['81:80']").replace(
+    "update_config: {", "update_config: {parallelism: 0, order: stop-first, "
+)
 
 
 @pytest.fixture
@@ -153,6 +156,11 @@ async def test_a_plan_shows_the_changed_part_of_a_long_command(site: Site) -> No
     assert re.search("<del>….*exec old.*</del><ins>….*exec new.*</ins>", page)
 
 
+async def test_a_plan_claims_no_order_of_replacement(site: Site) -> None:
+    await site.deploy(ALL_AT_ONCE)
+    assert "2 tasks replaced<" in await site.post("/plan", name="shop", text=ALL_AT_ONCE + "\n    user: a")
+
+
 async def test_scaling_asks_only_if_it_has_a_warning(site: Site) -> None:
     await site.deploy(file().replace("placement: {", "placement: {max_replicas_per_node: 1, "))
     assert "is scaled to 2" in await site.post("/services/shop_web/scale", replicas="2")
@@ -163,8 +171,7 @@ async def test_scaling_asks_only_if_it_has_a_warning(site: Site) -> None:
 @pytest.mark.parametrize("button", ["Restart", "Update image"])
 async def test_an_update_that_stops_all_tasks_at_once_asks_first(site: Site, button: str) -> None:
     site.daemon.agent.registry = {"web:1": digest(1)}
-    text = file("web:1", "      replicas: 2\n    ports: ['81:80']")
-    await site.deploy(text.replace("update_config: {", "update_config: {parallelism: 0, order: stop-first, "))
+    await site.deploy(ALL_AT_ONCE)
     site.daemon.agent.registry = {"web:1": digest(2)}
     before = site.daemon.cluster.service("shop_web").spec
     question = await site.press("/services/shop_web", button)
@@ -206,7 +213,7 @@ async def test_a_failed_first_deploy_offers_no_rollback(site: Site) -> None:
     await site.deploy(CRASHING, fails=True)
     page = await site.shows("/stacks/shop", "no earlier version to go back to")
     assert "Abort" not in Forms(page).by_button
-    # A problem's button may still lead here.
+    # A page that was opened earlier may still lead here.
     question = await site.post("/stacks/shop/abort")
     assert "a failing service keeps failing" in question
     page = await site.confirm(question)
@@ -243,3 +250,37 @@ async def test_the_rest_of_a_stack_without_services_can_be_removed(site: Site) -
     assert ">Done<" in await finished(site)
     assert not list(site.daemon.cluster.store.secrets)
     await site.get("/stacks/unknown", 404)
+
+
+async def dry_run(site: Site, path: str, headers: dict[str, str] | None = None, **fields: str) -> dict:
+    """Send a form as flota.js does, and return the content of its dialog."""
+    async with site.client.post(site.url(path), data={"csrf": site.csrf, **fields}, headers=headers) as answer:
+        return await answer.json()
+
+
+@pytest.mark.parametrize(("action", "warnings"), [("restart", 1), ("newest", 1), ("stop", 0)])
+async def test_a_button_with_its_own_question_asks_once_and_after_the_warnings(site: Site, action, warnings) -> None:
+    site.daemon.agent.registry = {"web:1": digest(1)}
+    await site.deploy(ALL_AT_ONCE)
+    site.daemon.agent.registry = {"web:1": digest(2)}
+    before, path = site.daemon.cluster.service("shop_web").spec, f"/services/shop_web/{action}"
+    await site.shows("/services/shop_web", f'action="{path}"[^>]* data-warns')
+    dialog = await dry_run(site, f"{path}/check")
+    assert ["all 2 tasks stop" in finding for finding in dialog["findings"]] == [True] * warnings
+    await dry_run(site, f"{path}/check", confirmed=dialog["confirmed"])
+    assert site.daemon.cluster.service("shop_web").spec == before
+    assert "all 2 tasks stop" not in await site.post(path, confirmed=dialog["confirmed"])
+    assert site.daemon.cluster.service("shop_web").spec != before
+
+
+async def test_a_rotation_warns_before_it_stores_anything(site: Site) -> None:
+    await site.deploy(ALL_AT_ONCE + "\n" + SECRET)
+    await site.shows("/resources/secrets", "Rotate shop_key")
+    secrets = site.daemon.cluster.store.secrets
+    path = f"/resources/secrets/{secrets.by_name('shop_key').id}/rotate"
+    dialog = await dry_run(site, path, {"Accept": "text/plain"}, content="hush")
+    assert ("all 2 tasks stop" in str(dialog), "hush" in str(dialog), len(list(secrets))) == (True, False, 1)
+    form = {"csrf": site.csrf, "content": "hush", "confirmed": dialog["confirmed"]}
+    async with site.client.post(site.url(path), data=form, headers={"Accept": "text/plain"}) as answer:
+        page = await answer.text()
+    assert ("shop_key.2 is created" in page, "all 2 tasks stop" in page) == (True, False)
