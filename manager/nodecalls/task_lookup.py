@@ -1,4 +1,4 @@
-"""Finds the task that a user names in the store, or explains why there is none. Pure.
+"""Finds the task that a user names in the store, or explains why there is none.
 
 flota/specs/services/task_names.py has the forms of names, and the order of preference.
 """
@@ -8,10 +8,12 @@ from flota.manager.store import ReadTables
 from flota.model.command_lines import shell_words
 from flota.model.error_reasons import Reason
 from flota.model.task_states import is_ready, is_running, short_name, task_name
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.auth.rights import may_read_logs
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.services.task_names import BadTaskName, Match, TaskResolver
 from flota.specs.wording import readable
-from flota.stacks.hidden_output import without_output
+from flota.stacks.hidden_output import stack_named_by, without_output
 from flota.v1.objects_pb2 import Task
 
 
@@ -69,7 +71,8 @@ def _resolve(tables: ReadTables, wanted: str) -> Match:
 
 def _state(task: Task) -> str:
     words = [f"it is {short_name(task.status.state).lower()}"]
-    if task.status.error:
+    if error := task.status.error:
         # Redaction does not cover the errors of calls, and any user can cause this one.
-        words.append(readable(without_output(task.status.error)))
+        may_read = may_read_logs(current_caller(), stack_named_by(task) or "")
+        words.append(readable(error if may_read else without_output(error)))
     return ", ".join(words)

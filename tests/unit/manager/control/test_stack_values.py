@@ -6,6 +6,7 @@ import pytest
 
 from flota.manager.access.redaction import shown
 from flota.manager.logbroker.selection import limit_to_stacks
+from flota.manager.nodecalls.task_lookup import running_task
 from flota.manager.operations import networks, services
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
 from flota.specs.errors import SpecError
@@ -259,3 +260,14 @@ async def test_the_output_in_errors_is_read_like_a_log(swarm, stack, readers):
         seen = [shown(one, swarm.cluster.store) for one in stored]
         assert {"hunter2" in str(one) for one in seen} == {user in readers}, user
         assert seen[1].text.startswith("unhealthy: the health check failed, at last: exit code 1: ")
+
+
+@pytest.mark.parametrize(("user", "is_shown"), [("ann", True), ("viewer", True), ("ben", False)])
+async def test_the_refusal_to_enter_a_failed_task_quotes_its_output_like_a_log(swarm, user, is_shown):
+    status = {"state": "TASK_STATE_FAILED", "error": "hook 1 of post_start failed: exit code 1: hunter2"}
+    task = Task(id="failed", service_annotations={"name": "db", "labels": {STACK: "bank"}}, status=status)
+    await swarm.store.update(lambda tx: tx.create(task))
+    act_as(swarm, user)
+    with pytest.raises(FailedPrecondition, match="post_start failed") as refused:
+        running_task(swarm.store, "failed")
+    assert ("hunter2" in str(refused.value)) == is_shown
