@@ -22,7 +22,7 @@ from flota.dashboard.pages import CLUSTER, VIEWS, browser_session_of, open_strea
 from flota.dashboard.periods import time_parameter
 from flota.model.task_states import slot_name
 from flota.specs.log_lines import Line, Source, source_of, sources_of, stamp
-from flota.specs.log_search import set_search, without_escape_codes
+from flota.specs.log_search import as_shown, set_search
 from flota.v1.logs_pb2 import LogOptions, LogProgress, LogSelector, LogStream
 
 routes = web.RouteTableDef()
@@ -35,12 +35,11 @@ _TAIL = 100
 _SINCE = {"15m": 900, "1h": 3600, "24h": 86400, "7d": 7 * 86400}
 _MAX_NOTES = 100
 _MAX_CHOICES = 30
-_CONTROL_CHARACTERS = bytes({*range(0x20), 0x7F} - {*b"\t"})
 
 
 def plain(data: bytes) -> str:
     """A line as text, without escape codes, control characters and line end."""
-    return without_escape_codes(data).translate(None, _CONTROL_CHARACTERS).decode(errors="replace")
+    return as_shown(data).replace(b"\n", b"").decode(errors="replace")
 
 
 class Reader(BatchSink):

@@ -7,7 +7,7 @@ line.
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from flota.specs.log_search import without_escape_codes
+from flota.specs.log_search import searched_forms, without_escape_codes
 from flota.specs.patterns import Pattern
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs.entries import LogEntry, Parser
@@ -28,7 +28,7 @@ class Matches:
         search, ignore_case = options.search, options.ignore_case
         literals = LineFilter(search.texts or [options.text], ignore_case=ignore_case)
         needs_re2 = search.regex or (ignore_case and not "".join(search.texts).isascii())
-        self._literals = literals
+        self._literals, self._is_regex = literals, search.regex
         self._patterns = [
             Pattern(text, literal=not search.regex, ignore_case=ignore_case) for text in search.texts if needs_re2
         ]
@@ -73,7 +73,8 @@ class Matches:
         if not self._patterns:
             return self._literals.has_text(entry.data)
         content = without_escape_codes(entry.data).rstrip(b"\r\n")
-        return any(pattern.is_in(content) for pattern in self._patterns)
+        forms = (content,) if self._is_regex else searched_forms(content)
+        return any(pattern.is_in(form) for form in forms for pattern in self._patterns)
 
     def _send_new(self, lines: Iterable[_Line]) -> None:
         for number, entry, ordinal in lines:

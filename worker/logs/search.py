@@ -2,14 +2,14 @@
 
 conmon splits a line into parts wherever a read ended, so the text may span several entries. The filter therefore parses
 three kinds of entries: those that contain the text, those marked as partial, and those that end a split line.
-Escape codes are ignored, so an entry that has them may contain the text too.
+Escape codes and control characters may interrupt the text, so an entry that has them may match too.
 """
 
 import heapq
 import re
 from collections.abc import Iterable, Iterator
 
-from flota.specs.log_search import ESCAPE, without_escape_codes
+from flota.specs.log_search import CONTROL_CHARACTERS, searched_forms
 from flota.v1.logs_pb2 import LogStream
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.whole_lines import WholeLines
@@ -18,6 +18,8 @@ _PARTIAL = b" P "
 _FINAL = {LogStream.LOG_STREAM_STDOUT: b" stdout F ", LogStream.LOG_STREAM_STDERR: b" stderr F "}
 # Most split lines are two entries in a row. Such a line is parsed only if it has the text.
 _TWO_PARTS = re.compile(rb"[^ \n]+ (?P<stream>stdout|stderr) P (?P<first>.*)\n[^ \n]+ (?P=stream) F (?P<last>.*)\n")
+# A match takes the rest of its entry. On a terminal, each entry ends with a carriage return, which interrupts nothing.
+_INTERRUPTED = re.compile(b"[%b].+" % re.escape(CONTROL_CHARACTERS))
 
 
 class LineFilter(WholeLines):
@@ -31,7 +33,7 @@ class LineFilter(WholeLines):
 
     def has_text(self, data: bytes) -> bool:
         """Whether a line's content matches."""
-        return any(map(self._folded(without_escape_codes(data)).__contains__, self._texts))
+        return any(text in form for form in map(self._folded, searched_forms(data)) for text in self._texts)
 
     def lines(self, block: bytes) -> list[LogEntry]:
         """Return the matching lines, each as one entry. Data after the block's last newline is ignored."""
@@ -39,8 +41,8 @@ class LineFilter(WholeLines):
         folded, starts = self._folded(block), list(_entries_with(block, _PARTIAL, end))
         for text in self._texts:
             starts += _entries_with(folded, text, end)
-        if ESCAPE in block and self.has_text(block):
-            starts += _entries_with(block, ESCAPE, end)
+        if any(map(block.__contains__, CONTROL_CHARACTERS)) and self.has_text(block):
+            starts += (block.rfind(b"\n", 0, found.start()) + 1 for found in _INTERRUPTED.finditer(block, 0, end))
         for stream in self._split:
             starts += _final_entry(block, stream, 0, end)
         heapq.heapify(starts)

@@ -112,6 +112,22 @@ def test_a_search_ignores_escape_codes_and_the_lines_keep_them(tmp_path: Path, o
     assert search(log.path, "31m") == []
 
 
+@pytest.mark.parametrize(
+    "options", [{"text": "disk full"}, {"search": {"texts": ["ä", "DISK full"]}, "ignore_case": True}]
+)
+def test_a_text_is_found_as_the_dashboard_shows_it(tmp_path: Path, options: dict) -> None:
+    log, lines = Conmon(tmp_path / "log"), ["disk\a full", "disk \rfull\r", "\x1b[1mdi\0sk\x1b[m full"]
+    log.write(*lines, "disk\t full", "disk\rfull", "disk", " full")
+    assert search(log.path, **options) == [f"{line}\n" for line in lines]
+
+
+def test_a_search_can_still_name_a_control_character(tmp_path: Path) -> None:
+    log = Conmon(tmp_path / "log")
+    log.write("a\ab", "ab")
+    assert search(log.path, "a\a") == ["a\ab\n"]
+    assert search(log.path, search={"texts": ["^ab$"], "regex": True}) == ["ab\n"]
+
+
 def test_an_access_log_is_searched_within_its_service(tmp_path: Path) -> None:
     (tmp_path / "log").write_text("1 web GET 200\n2 other GET 503\n3 web PUT 503\n")
     found = search(tmp_path / "log", parser=lambda: AccessParser(["web"]), access=True, search={"texts": ["503"]})
