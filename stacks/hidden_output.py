@@ -23,9 +23,9 @@ from flota.v1.stack_pb2 import StackRun, StoredRevision
 from flota.v1.store_pb2 import SwarmEvent
 
 # The workers of all releases put these words before the output.
-_BEFORE_OUTPUT = r"(?:exit code|ended with status) -?\d+: |its last output: "
-_OUTPUT = re.compile(f"({_BEFORE_OUTPUT}).+", re.DOTALL)
-_ENCODED = re.compile(_BEFORE_OUTPUT.encode())
+BEFORE_OUTPUT = r"(?:exit code|ended with status) -?\d+: |its last output: "
+_OUTPUT = re.compile(f"({BEFORE_OUTPUT}).+", re.DOTALL)
+_ENCODED = re.compile(BEFORE_OUTPUT.encode())
 _CONTAINERS = PartFinder([PlainContainer])
 
 

@@ -9,6 +9,9 @@ if TYPE_CHECKING:
     # `flota --help` imports this module, and must not load flota.v1.
     from flota.model.error_reasons import Reason
 
+# The lines that follow it are indented.
+LOG_HEADING = "Last log lines of the failed task:"
+
 
 class Multiline(str):
     """A text of several lines. The command line escapes every line break but those between these lines."""
@@ -66,7 +69,7 @@ class FailureReport(Multiline):
     advice: Sequence[str]
 
     def __new__(cls, reason: str, log: Sequence[str] = (), advice: Sequence[str] = ()) -> FailureReport:
-        quoted = ["Last log lines of the failed task:", *(f"  {line}" for line in log)] if log else []
+        quoted = [LOG_HEADING, *(f"  {line}" for line in log)] if log else []
         joined = multiline([reason, *quoted, *advice])
         report = super().__new__(cls, joined)
         report.lines = joined.lines

@@ -134,7 +134,7 @@ class Job:
 
     def say(self, text: str, tone: str = "") -> None:
         """Add lines of output; beyond a limit the oldest are dropped."""
-        self.lines = [*self.lines, *((tone, line) for line in brief(text).splitlines())][-_MAX_LINES:]
+        self.lines = [*self.lines, *((tone, line) for line in for_page(brief(text)).splitlines())][-_MAX_LINES:]
 
     def fail(self, report: str) -> None:
         """Record a failure. The report's first line is the error; the others are log lines and advice."""

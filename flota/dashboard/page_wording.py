@@ -1,10 +1,13 @@
 """Rewords the messages of the managers and of the client library for a page. Pure.
 
 Those messages are written for the command line. A page names its own button or checkbox instead, or else the key of the
-Compose file. Only whole phrases are replaced, because a message may quote a user's text.
+Compose file. A user's value and a program's output that a message quotes stay as they are.
 """
 
 import re
+
+from flota.client.lines import LOG_HEADING
+from flota.stacks.hidden_output import BEFORE_OUTPUT
 
 _PRUNE = "the checkbox “Remove what the file no longer names”"
 _PHRASES = {
@@ -24,7 +27,8 @@ _PHRASES = {
     "scaling to zero needs --sleep-after": "scaling to zero needs x-flota.sleep_after",
     "--target-cpu or --target-requests": "x-flota.target_cpu or x-flota.target_requests",
     "change --replicas-min or --replicas-max, or end that with --replicas-max 0": (
-        "change x-flota.replicas_min or x-flota.replicas_max in the Compose file, or remove them"
+        "change or remove x-flota.replicas_min and x-flota.replicas_max in its Compose file, "
+        "or use flota service update"
     ),
     "add it with --secret or under secrets:": "add it under secrets:",
     "in its Compose file, or --restart-condition none": "in its Compose file",
@@ -33,14 +37,31 @@ _PHRASES = {
     "networks with IPv6 (--ipv6)": "networks with enable_ipv6",
     "choose some with --profile": "remove the profiles of those that should run",
     "choose one with --profile": "remove its profiles",
+    "choose one with --node": "only the command line can choose among them",
+    "--lost-after starts it": "the setting lost_after starts it",
+    "its own --lost-after": "its own setting lost_after",
+    "--wait-for-ports": "the setting wait_for_ports",
+    "with --health-start-period": "with a start_period",
+    "--update-monitor 0": "a monitor time of 0",
+    "the default of --replicas-max-per-node": "the default of max_replicas_per_node",
+    "the target port of --publish": "the published port's target",
+    "the port of --route": "the route's port",
+    "does not have --allow-downtime": "does not have the setting allow_downtime",
 }
-_PHRASE = re.compile("|".join(map(re.escape, _PHRASES)))
 # The commands that have a button. In a message, each is followed by the name of its stack.
 _BUTTONS = {"stack promote": "Promote", "stack abort": "Abort", "stack rollback": "Roll back", "stack sync": "Sync now"}
-_COMMAND = re.compile(rf"(?:run: )?flota ({'|'.join(_BUTTONS)}) [\w-]+")
+_COMMAND = rf"(?:run: )?flota (?P<command>{'|'.join(_BUTTONS)}) [\w-]+"
+# A value as `repr` writes it, a command's output, and a task's log.
+_QUOTED = rf"""(?<!\w)(?P<mark>['"])(?:\\.|[^\\\n])*?(?P=mark)|(?:{BEFORE_OUTPUT}).*|{LOG_HEADING}(?:\n  .*)*"""
+_PART = re.compile("|".join([_QUOTED, _COMMAND, *map(re.escape, _PHRASES)]))
 
 
 def for_page(message: str) -> str:
     """Return the message with the page's words in place of flags and commands."""
-    message = _PHRASE.sub(lambda found: _PHRASES[found[0]], message)
-    return _COMMAND.sub(lambda found: f"press “{_BUTTONS[found[1]]}” on the stack's page", message)
+    return _PART.sub(_reworded, message)
+
+
+def _reworded(part: re.Match[str]) -> str:
+    if part["command"]:
+        return f"press “{_BUTTONS[part['command']]}” on the stack's page"
+    return _PHRASES.get(part[0], part[0])

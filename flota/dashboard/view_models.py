@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from flota.client.formatting import natural, seconds_of, short_image
 from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.tones import RANKS, status_with
 from flota.model.routes.reverse_proxy import place_of
 from flota.model.task_states import is_one_off, is_presumed_lost, is_release, is_terminal
@@ -224,7 +225,7 @@ def task_renamer(tasks: Iterable[Task]) -> Callable[[str], str]:
     def name(match: re.Match[str]) -> str:
         return f"task {display_name(by_id[match[1]])}" if match[1] in by_id else match[0]
 
-    return lambda text: re.sub(r"(?:task )?\b([0-9a-z]{12})\b", name, brief(text))
+    return lambda text: re.sub(r"(?:task )?\b([0-9a-z]{12})\b", name, for_page(brief(text)))
 
 
 def _coloured(view: _View, problems: list[Problem]) -> _View:

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from flota.client.lines import FailureReport
 from flota.dashboard import page_wording
+from flota.dashboard.actions import Job
 from flota.dashboard.addresses import ports_of
 from flota.dashboard.cluster import Tables
 from flota.dashboard.page_wording import for_page
@@ -38,6 +40,28 @@ def test_a_command_with_a_button_becomes_that_button() -> None:
         "press “Abort” on the stack's page",
     ]
     assert for_page("run: flota volume move data w1") == "run: flota volume move data w1"
+
+
+async def test_a_refusal_quotes_the_users_value_unchanged(site: Site) -> None:
+    text = "services: {web: {image: web, stop_grace_period: flota stack abort shop}}"
+    assert "invalid value 'flota stack abort shop'" in html.unescape(await site.post("/plan", name="shop", text=text))
+
+
+@pytest.mark.parametrize(
+    "own", [repr("--prune removes it"), repr("it's --wait-for-ports"), repr("'\" --wait-for-ports")]
+)
+def test_only_the_words_around_a_quoted_value_change(own: str) -> None:
+    reworded = for_page(f"the node's {own}: --wait-for-ports is the task's")
+    assert reworded == f"the node's {own}: the setting wait_for_ports is the task's"
+
+
+def test_a_failed_jobs_log_keeps_what_the_program_has_printed() -> None:
+    job, printed = Job(), "run: flota stack sync shop"
+    job.fail(str(FailureReport(f"unhealthy: exit code 1: {printed}", [printed], [str(ways_out("shop")[0])])))
+    error, _, logged, advice = (text for _, text in job.lines)
+    assert error.endswith(printed)
+    assert logged.strip() == printed
+    assert "press “Promote”" in advice
 
 
 def test_every_phrase_is_still_in_a_message() -> None:
