@@ -156,3 +156,10 @@ async def test_a_restore_that_fails_at_once_returns_to_its_form(
         ["data_restored", "data"] if is_unknown else ["taken", ""]
     )
     assert ("the managers finish the restore" in await site.get("/resources/volumes")) == is_unknown
+
+
+@pytest.mark.parametrize("method", ["POST", "GET"])
+async def test_a_form_without_a_session_says_first_that_nothing_was_changed(site: Site, method: str) -> None:
+    async with aiohttp.request(method, site.url("/resources/secrets")) as answer:
+        first, *_ = re.findall("<p[ >].*", await answer.text())
+    assert ("nothing was changed" in first) == (method == "POST")
