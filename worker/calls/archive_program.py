@@ -41,7 +41,7 @@ _OPAQUE, _REDIRECT, _CAPABILITY = "trusted.overlay.opaque", "trusted.overlay.red
 _LARGEST_TEXT = 8 << 20
 # The bytes of an archive in one message, and in the pipes to this program.
 CHUNK = 1 << 20
-# The buffer of tarfile, which copies all of it for each header.
+# The output buffer of tarfile, which copies all of it for each header.
 _TAR_BUFFER = 64 << 10
 # The file type bits of Go's os.FileMode, which Docker clients expect.
 DIRECTORY = 1 << 31
@@ -84,7 +84,8 @@ def _read(path: Path, name: str) -> None:
 
 
 def _write(directory: Path, *, keep_kinds: bool, owner: Account | None) -> None:
-    with _Received.open(fileobj=sys.stdin.buffer, mode="r|*", bufsize=_TAR_BUFFER, errorlevel=2) as archive:
+    # Keep the small default buffer: tarfile decompresses a whole buffer at once, and copies the result for each read.
+    with _Received.open(fileobj=sys.stdin.buffer, mode="r|*", errorlevel=2) as archive:
         for member in archive:
             if keep_kinds:
                 _check_kind(directory / member.name, member)

@@ -1,8 +1,11 @@
 """Copying files into and out of a container, without loading its code or opening its devices. Needs root."""
 
 import asyncio
+import bz2
+import gzip
 import io
 import json
+import lzma
 import os
 import subprocess
 import sys
@@ -97,6 +100,16 @@ def test_written_files_get_the_requested_owner(root: Path) -> None:
         assert (found.st_uid, found.st_gid) == expected
     refused = run(root, "write", "/", "owner=nobody", data=tar([("file", b"")]))
     assert (refused.returncode, refused.stderr) == (3, b"user 'nobody' is not in the image's /etc/passwd\n")
+
+
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, bz2.compress, lzma.compress])
+def test_a_plain_or_compressed_archive_is_written_only_if_it_is_whole(root: Path, compress) -> None:
+    content = bytes(1 << 20) + os.urandom(1 << 20)
+    data = compress(tar([("file", content)]))
+    assert run(root, "write", "/", data=data[:-100_000]).returncode != 0
+    assert not (root / "file").exists()
+    assert run(root, "write", "/", data=data).returncode == 0
+    assert (root / "file").read_bytes() == content
 
 
 def test_a_huge_header_is_refused(root: Path) -> None:
