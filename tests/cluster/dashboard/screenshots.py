@@ -109,7 +109,7 @@ def wiki_screenshots(lab: Lab, browser: Browser, scratch: Path, folder: Path) ->
     page.goto("/services/wiki_export")
     expect(page.locator("#runs .state.ok")).to_have_count(2, timeout=60_000)
     take(page, browser, folder / "runs.webp")
-    page.set_viewport_size({"width": 1440, "height": 1020})
+    page.set_viewport_size({"width": 1440, "height": 1070})
     page.goto("/services/wiki_db")
     expect(page.locator(".facts")).to_contain_text("copy on", timeout=60_000)
     lab.kill(page.locator("#tasks [data-label=Node]").inner_text())
