@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.formatting import since
 from flota.client.lines import multiline
-from flota.client.stacks.releases import abort_findings
 from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
 from flota.specs.fixes import as_lines
@@ -108,6 +107,9 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if status.run.commit:
             warn_of(status)
         if state == "held" and status.answered >= asked.status.asked:
+            # Imported here, because `stack ls` imports this module and must not load gRPC.
+            from flota.client.stacks.releases import abort_findings
+
             can_go_back = not await abort_findings(session, asked.name)
             advice = as_lines(ways_out_of_hold(asked.name, status.run, is_followed=True, can_go_back=can_go_back))
             raise NotConverged(multiline([f"stack {asked.name} is held: {problem}", *advice]))

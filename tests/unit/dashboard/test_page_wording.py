@@ -57,7 +57,11 @@ def test_only_the_words_around_a_quoted_value_change(own: str) -> None:
 
 def test_a_failed_jobs_log_keeps_what_the_program_has_printed() -> None:
     job, printed = Job(), "run: flota stack sync shop"
-    job.fail(str(FailureReport(f"unhealthy: exit code 1: {printed}", [printed], [str(ways_out("shop")[0])])))
+    job.fail(
+        str(
+            FailureReport(f"unhealthy: exit code 1: {printed}", [printed], [str(ways_out("shop", can_go_back=True)[0])])
+        )
+    )
     error, _, logged, advice = (text for _, text in job.lines)
     assert error.endswith(printed)
     assert logged.strip() == printed
