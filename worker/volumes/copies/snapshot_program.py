@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from flota.base.files.path_checks import exists
 from flota.worker.volumes import space
 from flota.worker.volumes.copies import open_files
 from flota.worker.volumes.copies.freeze import Freeze
@@ -81,7 +82,7 @@ def _saved_index(snapshot: Path) -> Index | None:
 
 def _save_index(mirror: Mirror, snapshot: Path) -> None:
     """Fill the file INDEX if it exists, or remove it if no later helper may rely on the snapshot."""
-    if (path := snapshot.with_name(INDEX)).exists():
+    if exists(path := snapshot.with_name(INDEX)):
         try:
             # After a failed write, the snapshot would change once the kernel drops its pages.
             mirror.sync()

@@ -28,7 +28,7 @@ from flota.worker.volumes.transfer import differ, frames, helper, system
 from flota.worker.volumes.transfer.calls import TransferCalls
 from flota.worker.volumes.transfer.mirror import INDEX
 from tests.released.disks import HERE
-from tests.unit.worker.volumes.backups.test_single_files import CHEAP_KEYS, contents, write
+from tests.unit.worker.volumes.backups.files import CHEAP_KEYS, contents, write
 from tests.unit.worker.volumes.backups.worker import CREATED
 
 SMALL = Size(100, 10)

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-from pathlib import Path
 
 import pytest
 
@@ -12,21 +11,10 @@ from flota.specs.volumes.backup_paths import normalized
 from flota.v1.backups_pb2 import BackupRepository, SaveVolumeRequest, SnapshotFilesRequest
 from flota.worker.volumes.backups.single_files import put_back
 from flota.worker.volumes.transfer import system
+from tests.unit.worker.volumes.backups.files import CHEAP_KEYS, contents, write
 from tests.unit.worker.volumes.backups.worker import Worker
 
-CHEAP_KEYS = Path(__file__).parents[4] / "cluster/backups/bin"
 ODD = ["a*", "a[1]", "a\\b", "a, $HOME "]
-
-
-def write(root, **files):
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-    return root
-
-
-def contents(root):
-    return {str(one.relative_to(root)): one.read_text() for one in root.rglob("*") if one.is_file()}
 
 
 @pytest.mark.needs("restic")
