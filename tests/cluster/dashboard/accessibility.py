@@ -101,7 +101,8 @@ def every_page(page: Page) -> Iterator[str]:
         ("audit", "/audit?q=invited", (), "table"),
         ("notifications", "/notifications", (), "h1"),
         ("failed", "/services/unknown", (), "h1"),
-        ("closed", "/notifications", ("Log out",), ".alone"),
+        # A logout cuts the stream of a live page, which the browser may report before it has left. This page has none.
+        ("closed", "/new-stack", ("Log out",), ".alone"),
     ):
         page.set_viewport_size({"width": 1440, "height": 900})
         if path:
