@@ -66,7 +66,8 @@ def test_a_node_names_its_taken_port_and_connects_once_that_is_free(machines: Ma
     wait_until(lambda: "another program uses UDP 51822" in str(there.call("conditions")), "the port is named")
     there.sh("ip link delete other")
     passes(here, A, "10.90.1.3", 1370)
-    assert "51822" not in str(there.call("conditions"))
+    # Packets pass before the node has finished applying the change.
+    wait_until(lambda: "51822" not in str(there.call("conditions")), "the report ends")
 
 
 @pytest.mark.slow
