@@ -1428,6 +1428,7 @@ class SaveVolumeRequest(_message.Message):
     OTHERS_FIELD_NUMBER: _builtins.int
     LOST_HOSTS_FIELD_NUMBER: _builtins.int
     PROTECTED_IDS_FIELD_NUMBER: _builtins.int
+    SIZE_BASELINE_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     scheduled_by: _builtins.str
@@ -1459,6 +1460,10 @@ class SaveVolumeRequest(_message.Message):
         """Backups that retention must keep."""
 
     @_builtins.property
+    def size_baseline(self) -> Global___BackupSnapshot:
+        """The backup whose size the new one is compared with. If the new one has shrunk, retention keeps this and all before."""
+
+    @_builtins.property
     def users(self) -> Global___BackupUsers:
         """Recorded in the backup."""
 
@@ -1476,11 +1481,12 @@ class SaveVolumeRequest(_message.Message):
         others: _abc.Iterable[Global___SaveVolumeRequest] | None = ...,
         lost_hosts: _abc.Iterable[_builtins.str] | None = ...,
         protected_ids: _abc.Iterable[_builtins.str] | None = ...,
+        size_baseline: Global___BackupSnapshot | None = ...,
         users: Global___BackupUsers | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "plan", b"plan", "repository", b"repository", "users", b"users"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "plan", b"plan", "repository", b"repository", "size_baseline", b"size_baseline", "users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "cluster_id", b"cluster_id", "expected", b"expected", "full_check", b"full_check", "lost_hosts", b"lost_hosts", "others", b"others", "plan", b"plan", "protected_ids", b"protected_ids", "repository", b"repository", "scheduled_by", b"scheduled_by", "task_id", b"task_id", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "cluster_id", b"cluster_id", "expected", b"expected", "full_check", b"full_check", "lost_hosts", b"lost_hosts", "others", b"others", "plan", b"plan", "protected_ids", b"protected_ids", "repository", b"repository", "scheduled_by", b"scheduled_by", "size_baseline", b"size_baseline", "task_id", b"task_id", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -188,6 +188,7 @@ class StackSpec(_message.Message):
     UNNAMED_REPLICAS_FIELD_NUMBER: _builtins.int
     UNAPPLIED_FIELD_NUMBER: _builtins.int
     LISTS_UNAPPLIED_FIELD_NUMBER: _builtins.int
+    BEHIND_TRAEFIK_FIELD_NUMBER: _builtins.int
     lists_unapplied: _builtins.bool
     """Set by clients from 0.11.0 on. Older ones report `unapplied` only among the warnings."""
     @_builtins.property
@@ -236,6 +237,10 @@ class StackSpec(_message.Message):
     def unapplied(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """What the files ask for and a deploy cannot apply: a sentence for each key of stacks/unapplied.py."""
 
+    @_builtins.property
+    def behind_traefik(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The services whose labels are meant for the stack's own Traefik (stacks/label_routes.py)."""
+
     def __init__(
         self,
         *,
@@ -253,10 +258,11 @@ class StackSpec(_message.Message):
         unnamed_replicas: _abc.Iterable[_builtins.str] | None = ...,
         unapplied: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         lists_unapplied: _builtins.bool = ...,
+        behind_traefik: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "behind_traefik", b"behind_traefik", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
