@@ -26,12 +26,14 @@ async def tend(
     protected: Collection[str] = (),
     has_diverged: Callable[[BackupSnapshot], bool] = lambda backup: False,
     is_of_former: Callable[[BackupSnapshot, BackupSnapshot], bool] = lambda backup, new: False,
+    precedes_loss: Callable[[BackupSnapshot], bool] = lambda backup: False,
 ) -> None:
     """After a backup: if `check`, verify a tenth of the data, or all with `full_check`. Then apply the retention.
 
     Records the outcome in `made`. Retention applies only to backups of the same swarm and service, and of
-    the new backup's origin or `former_origins`. It keeps the backups whose ids are `protected`, and those
-    that have diverged from the volume or swarm. `is_of_former` finds those of a swarm that has been replaced.
+    the new backup's origin or `former_origins`. It keeps the backups whose ids are `protected`, those
+    from before a possible loss of data, and those that have diverged from the volume or swarm. `is_of_former` finds
+    those of a swarm that has been replaced.
     """
     counts = {period: count for period in retention.PERIODS if (count := getattr(plan, f"keep_{period}"))}
     expires = bool(counts and scheduled_by)
@@ -49,7 +51,8 @@ async def tend(
         if unreadable or (check and not await check_data(repository, made, full_check)) or not expires:
             return
         with noted(made, "the removal of old ones failed"):
-            expired = _expired(repository, made, listed, scheduled_by, counts, protected, has_diverged, is_of_former)
+            kept = {*protected, *(backup.id for backup in map(from_listed, listed) if precedes_loss(backup))}
+            expired = _expired(repository, made, listed, scheduled_by, counts, kept, has_diverged, is_of_former)
             await expire(repository, expired, made)
 
 

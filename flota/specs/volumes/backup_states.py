@@ -2,11 +2,12 @@
 
 from collections.abc import Sequence
 
+from flota.specs.volumes.backup_status import has_shrunk
 from flota.specs.volumes.history import head, is_forgotten
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import State, compare
 from flota.v1.backups_pb2 import BackupSnapshot
-from flota.v1.types_pb2 import VolumeHistory
+from flota.v1.types_pb2 import VolumeHistory, WriteFailure
 
 
 def of_backup(backup: BackupSnapshot) -> State:
@@ -31,6 +32,21 @@ def outlasts_retention(backup: BackupSnapshot, newest: BackupSnapshot) -> bool:
     state = of_backup(backup)
     order = compare(state, of_backup(newest))
     return order.is_later or not (order.is_contained or is_forgotten(newest.history, head(state.history)))
+
+
+def precedes_loss(
+    backup: BackupSnapshot, new: BackupSnapshot, size_baseline: BackupSnapshot, failure: WriteFailure | None = None
+) -> bool:
+    """Whether `backup` is from before a sign that `new` lacks data: it has shrunk, or the disk has failed a write.
+
+    Each such backup may be the last good one, as a sign can come later than the loss.
+    """
+    time = backup.time.ToNanoseconds()
+    # A listed backup has restic's time, which is later than the time that its job has reported.
+    is_up_to_baseline = backup.id.startswith(size_baseline.id) or time < size_baseline.time.ToNanoseconds()
+    if is_up_to_baseline and has_shrunk(size_baseline, new):
+        return True
+    return failure is not None and (not failure.seen_at.seconds or time < failure.seen_at.ToNanoseconds())
 
 
 def is_of_former(backup: BackupSnapshot, successor: BackupSnapshot) -> bool:

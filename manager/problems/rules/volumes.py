@@ -124,8 +124,8 @@ BACKUP_SHRUNK = Code(
     "backup-shrunk",
     "backup",
     WARNING,
-    meaning="Scheduled backups have become empty, or ten times smaller. The volume may have lost its data, and the "
-    "retention will remove the earlier backups.",
+    meaning="Scheduled backups have become empty, or ten times smaller. The volume may have lost its data. "
+    "Retention keeps the earlier backups while the problem lasts.",
     remedy="Check the volume's data, and restore an earlier backup if it is lost. If the size is right, make a backup "
     "with the command that the problem prints.",
 )

@@ -32,7 +32,7 @@ from flota.manager.volumes.backups.images import ImageBackups
 from flota.manager.volumes.backups.series import Series, planned, running_task, same_set
 from flota.manager.volumes.backups.state_digest import StateDigest
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.volumes.backup_states import is_of_former
+from flota.specs.volumes.backup_states import is_of_former, precedes_loss
 from flota.specs.volumes.history import head
 from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupUsers, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
@@ -245,6 +245,7 @@ class BackupJobs:
             full_check=full_check,
             lost_hosts=self._lost_hosts(status),
             protected_ids=sorted({*verification.protected(status), *self.under_test}),
+            size_baseline=statuses.size_baseline(status),
             users=BackupUsers(services=services_naming({series.volume}, self.store.services, None).get(series.volume)),
         )
         if cause is Cause.CHANGE and not series.volume:
@@ -322,6 +323,7 @@ class BackupJobs:
             (),
             is_later,
             is_of_former,
+            partial(precedes_loss, new=snapshot, size_baseline=request.size_baseline),
         )
         if self._images is not None:
             await self._images.tend(request, made)

@@ -11,7 +11,7 @@ from flota.model.error_reasons import Reason, reason_from_text
 from flota.specs.cron import parse_cron
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.backup_status import has_shrunk
-from flota.v1.backups_pb2 import BackUpResponse, BackupStatus, BackupTarget
+from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import RestoreTest
 
 # A backup is overdue one schedule period after its due time. That period is clamped to these bounds, in seconds.
@@ -238,9 +238,14 @@ def note_backup(
         status.checked_at.CopyFrom(timestamp(now))
 
 
+def size_baseline(status: BackupStatus) -> BackupSnapshot:
+    """Return the backup whose size the next one is compared with."""
+    return status.before_shrinking if status.HasField("before_shrinking") else status.last
+
+
 def _note_size(status: BackupStatus, made: BackUpResponse) -> None:
     """Warn about an empty or shrunken backup. A manual backup accepts the new size, since its user sees the warning."""
-    before = copy.deepcopy(status.before_shrinking if status.HasField("before_shrinking") else status.last)
+    before = copy.deepcopy(size_baseline(status))
     status.ClearField("before_shrinking")
     size = made.snapshot.size_bytes
     warning = "" if size else "the backup is empty"

@@ -31,7 +31,7 @@ from flota.integrations.restic.streams import list_files
 from flota.integrations.restic.upkeep import tend
 from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
-from flota.specs.volumes.backup_states import is_of_former, outlasts_retention, set_history
+from flota.specs.volumes.backup_states import is_of_former, outlasts_retention, precedes_loss, set_history
 from flota.v1 import backups_pb2_grpc, types_pb2
 from flota.v1.backups_pb2 import (
     BackupFiles,
@@ -76,6 +76,7 @@ class _Job:
 
     request: SaveVolumeRequest
     repository: Repository
+    held: Volume
     work: Path
     data: Path
     made: BackUpResponse
@@ -139,6 +140,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                         await self._save(job)
             for job in jobs:
                 asked = job.request
+                failure = await asyncio.to_thread(self._volumes.write_errors.failure_of, job.held)
                 await tend(
                     job.repository,
                     asked.plan,
@@ -149,6 +151,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                     asked.protected_ids,
                     partial(outlasts_retention, newest=job.made.snapshot),
                     is_of_former,
+                    partial(precedes_loss, new=job.made.snapshot, size_baseline=asked.size_baseline, failure=failure),
                 )
         for job in jobs[1:]:
             jobs[0].made.others[job.volume].CopyFrom(job.made)
@@ -170,7 +173,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         snapshot.options.update(_options(volume))
         repository_id = await prepare(repository, request.expected.ids, request.lost_hosts)
         made = BackUpResponse(snapshot=snapshot, repository_id=repository_id)
-        return _Job(request, repository, work, data, made)
+        return _Job(request, repository, volume, work, data, made)
 
     @asynccontextmanager
     async def _commands_around(self, jobs: list[_Job]) -> AsyncIterator[None]:

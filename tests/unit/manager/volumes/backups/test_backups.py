@@ -224,6 +224,7 @@ async def test_backups_that_have_shrunk_are_a_problem_until_a_user_accepts_the_s
     assert "but an earlier one had 1GiB" in (await swarm.back_up()).warning
     assert await swarm.problems() == ["backup-warning"]
     assert not (await swarm.back_up()).warning
+    assert [request.size_baseline.size_bytes for _, _, request in swarm.asked] == [0, *[1 << 30] * 3, 1 << 20]
 
 
 @in_virtual_time

@@ -3,6 +3,7 @@
 import os
 import stat
 from contextlib import nullcontext
+from datetime import UTC, datetime
 from random import Random
 from types import SimpleNamespace
 
@@ -18,7 +19,7 @@ from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.runtime import mounts, processes
 from flota.worker.runtime.processes import Completed
-from flota.worker.volumes import driver_mounts, histories
+from flota.worker.volumes import driver_mounts, failure_marks, histories
 from flota.worker.volumes.backups import external, restored
 from flota.worker.volumes.store import Volume
 from tests.simulation.volumes.restic import Restic
@@ -111,6 +112,36 @@ async def test_retention_continues_after_a_restore_and_keeps_what_the_volume_lac
     assert await worker.listed() == [newest.id]
     await worker.volumes.accept("data", Driver(), {})
     assert not (await back_up()).former_origins
+
+
+@pytest.mark.parametrize(("rows", "is_lost"), [("", True), ("a", False)])
+async def test_retention_keeps_the_backups_from_before_a_volume_has_shrunk(worker, rows, is_lost):
+    asked = request(keep_last=1)
+    good = (await worker.calls.SaveVolume(asked, None)).snapshot
+    asked.size_baseline.CopyFrom(good)
+    for _ in range(2):
+        worker.rows().write_text(rows)
+        newest = (await worker.calls.SaveVolume(asked, None)).snapshot
+        assert await worker.listed() == [good.id] * is_lost + [newest.id]
+    asked.size_baseline.CopyFrom(newest)
+    worker.rows().write_text(rows)
+    accepted = (await worker.calls.SaveVolume(asked, None)).snapshot
+    assert await worker.listed() == [accepted.id]
+
+
+async def test_retention_keeps_the_backups_from_before_a_failed_write_until_the_data_is_accepted(worker):
+    async def back_up(count):
+        return (await worker.calls.SaveVolume(request(keep_last=count), None)).snapshot.id
+
+    earlier = [await back_up(2), await back_up(2)]
+    failure = types_pb2.WriteFailure(seen_at=datetime.now(UTC))
+    failure_marks.write(worker.volumes.directory / "data", failure_marks.Mark(failure))
+    await back_up(1)
+    newest = await back_up(1)
+    assert await worker.listed() == [*earlier, newest]
+    worker.volumes.write_errors.settle(worker.volumes.get("data"))
+    accepted = await back_up(1)
+    assert await worker.listed() == [accepted]
 
 
 @pytest.mark.parametrize(
