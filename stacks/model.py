@@ -64,6 +64,7 @@ class Stack:
     locations: dict[str, FileLocation] = field(default_factory=dict)
     explicit_restarts: list[str] = field(default_factory=list)
     unnamed_replicas: set[str] = field(default_factory=set)
+    behind_traefik: list[str] = field(default_factory=list)
     unapplied: dict[str, str] = field(default_factory=dict)
     lists_unapplied: bool = True
     # The revision that a rollback restores. Its names are those of exact versions.
@@ -110,6 +111,7 @@ class Stack:
         stack.locations = dict(spec.locations)
         stack.explicit_restarts = list(spec.explicit_restarts)
         stack.unnamed_replicas = set(spec.unnamed_replicas)
+        stack.behind_traefik = list(spec.behind_traefik)
         stack.unapplied, stack.lists_unapplied = dict(spec.unapplied), spec.lists_unapplied
         stack.additions = dict(spec.additions)
         stack.source = spec.compose if spec.HasField("compose") else None
@@ -129,6 +131,7 @@ class Stack:
             locations=self.locations,
             explicit_restarts=self.explicit_restarts,
             unnamed_replicas=sorted(self.unnamed_replicas),
+            behind_traefik=self.behind_traefik,
             unapplied=self.unapplied,
             lists_unapplied=self.lists_unapplied,
             additions=self.additions,

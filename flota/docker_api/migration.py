@@ -24,7 +24,7 @@ from flota.rpc.errors import FlotaError
 from flota.specs.errors import SpecError
 from flota.specs.ineffective import clean_overlay, clean_service
 from flota.specs.rules.images import check_insecure_registry, check_mirror
-from flota.specs.syntax.traefik import follow_labels, web_port
+from flota.specs.syntax.traefik import follow_labels, proxy_among, reads_labels, web_port
 from flota.specs.volumes.missing_source import has_docker_socket
 from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -126,15 +126,15 @@ def plan(
     missing = {step.key for step in steps if step.spec is None and not step.exists}
     steps += [_unless_lacking(step, missing) for step in services]
     specs = [step.spec for step in steps if isinstance(step.spec, ServiceSpec)]
-    proxy = next((spec.annotations.name for spec in specs if web_port(spec)), "")
-    return MigrationPlan([_with_routes(step, proxy) for step in steps], _labels(source.nodes))
+    proxies = [spec for spec in specs if web_port(spec) or reads_labels(spec)]
+    return MigrationPlan([_with_routes(step, proxies) for step in steps], _labels(source.nodes))
 
 
-def _with_routes(step: Step, proxy: str) -> Step:
-    """Convert a service's Traefik labels to routes, unless the service named `proxy` will handle the labels."""
+def _with_routes(step: Step, proxies: list[ServiceSpec]) -> Step:
+    """Convert a service's Traefik labels to routes, unless one of the `proxies` will handle the labels."""
     if not isinstance(step.spec, ServiceSpec):
         return step
-    warnings = follow_labels(step.spec, ServiceSpec(), proxy)
+    warnings = follow_labels(step.spec, ServiceSpec(), proxy_among(step.spec, proxies))
     places = ", ".join(dict.fromkeys(map(place_of, step.spec.routes)))
     routes = [f"its labels for Traefik become routes: {places}"] if places else []
     return replace(step, notes=(*step.notes, *routes, *warnings))

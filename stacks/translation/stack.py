@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
-from flota.model.networks.network_options import NONE, PREDEFINED
+from flota.model.networks.network_options import NONE
 from flota.model.networks.network_policy import parse_entry
-from flota.model.routes.reverse_proxy import AUTH_ONLY
 from flota.specs.constraints import split as split_constraint
 from flota.specs.container_settings import health_test_warning
 from flota.specs.errors import within
@@ -21,8 +20,7 @@ from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.log_options import normalize_sizes
-from flota.specs.syntax.routes import parse_place
-from flota.specs.syntax.traefik import is_traefik, left_to, routes_of_labels, traefik_labels, web_port
+from flota.specs.syntax.traefik import is_traefik, left_to, reads_labels, routes_of_labels, web_port
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.compose.limits import limited
 from flota.stacks.compose.loading import Project, explained
@@ -31,6 +29,7 @@ from flota.stacks.compose.value_warnings import collecting, note
 from flota.stacks.errors import ComposeError
 from flota.stacks.extension import LABELS, set_extension
 from flota.stacks.fields import EXTENSION, fill
+from flota.stacks.label_routes import attach_auth_services
 from flota.stacks.model import Stack
 from flota.stacks.translation.additions import collect_additions
 from flota.stacks.translation.builds import ambiguous_images, take_builds
@@ -83,7 +82,7 @@ def _translate(project: Project, name: str) -> Stack:
         _scope_constraints(spec, constraint_keys)
         _scope_senders(spec, name, service, services)
     _let_awaited_services_end(name, services, specs, location)
-    _add_labelled_routes(services, specs, name, stack.warnings)
+    _add_labelled_routes(services, specs, stack)
     stack.services = _in_order(name, services, specs, location)
     for key, service in services.items():
         _check(specs[scoped(name, key)], service, location.of(services, key))
@@ -175,8 +174,9 @@ def _attachments(
     return made
 
 
-def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str, warnings: list[str]) -> None:
+def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], stack: Stack) -> None:
     """Convert services' Traefik labels to routes, unless `routes` is given, even if empty."""
+    name, warnings, has_reader = stack.name, stack.warnings, any(map(reads_labels, specs.values()))
     proxy = next((key for key in services if web_port(specs[scoped(name, key)])), "")
     has_traefik = bool(proxy) and is_traefik(specs[scoped(name, proxy)])
     for key, service in services.items():
@@ -189,30 +189,10 @@ def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str
                 warnings.append(Finding(left_to(proxy), severity, service=key))
                 continue
             spec.routes.extend(found.routes)
-            if found.routes and any(map(_reads_labels, specs.values())):
-                text = "besides the stack's Traefik, flota also serves its labels, on ports 80 and 443"
-                remedy = f"to prevent that, set `{EXTENSION}: {{routes: []}}`"
-                warnings.append(Finding(text, Severity.NOTE, remedy=remedy, service=key, key="deploy.labels"))
+            if found.routes and has_reader and "routes" not in service.get(EXTENSION, {}):
+                stack.behind_traefik.append(spec.annotations.name)
             warnings += [Finding(warning, service=key, key="deploy.labels") for warning in found.warnings]
-    _attach_auth_services(specs.values())
-
-
-def _reads_labels(spec: ServiceSpec) -> bool:
-    # The image's name is not enough: traefik/whoami is an application.
-    return is_traefik(spec) and any(mount.source.endswith("docker.sock") for mount in spec.task.container.mounts)
-
-
-def _attach_auth_services(specs: Collection[ServiceSpec]) -> None:
-    """Let the reverse proxy reach the stack's services that its routes use for forward authentication."""
-    urls = [route.auth for spec in specs for route in spec.routes if route.auth]
-    if any(route.router.middlewares for spec in specs for route in spec.routes):
-        declared = (label for spec in specs for label in traefik_labels(spec).items())
-        urls += [value for key, value in declared if key.lower().endswith(".forwardauth.address")]
-    hosts = {host for url in urls for host in re.findall(r"^https?://(?:tasks\.)?([^/:]+)", url)}
-    for spec in specs:
-        names = {spec.annotations.name, *(alias for network in spec.task.networks for alias in network.aliases)}
-        if names & hosts and not spec.routes and not any(one.target in PREDEFINED for one in spec.task.networks):
-            spec.routes.append(parse_place(AUTH_ONLY))
+    attach_auth_services(specs.values())
 
 
 def _set_dependencies(spec: ServiceSpec, name: str, service: Map) -> None:

@@ -10,9 +10,11 @@ import copy
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import chain
 
 from flota.model.routes.reverse_proxy import BY_SERVER_NAME, LATCH, PORTS, place_of
 from flota.specs.errors import BadValue, SpecError
+from flota.specs.ownership import STACK
 from flota.specs.rules.routes import MAX_CONDITIONS, check_condition, check_route, is_host, is_path, route_key
 from flota.specs.syntax.ports import port_number
 from flota.specs.syntax.traefik_rules import Alternative, Unknown, parse_rule
@@ -24,6 +26,7 @@ from flota.v1.types_pb2 import PortConfig
 Sections = dict[str, dict[str, str]]
 
 _COOKIE = "flota"
+_TRAEFIK_IMAGE = re.compile(r"(.*/)?traefik(:[^/@]*)?(@.*)?")
 _SECTION = re.compile(r"traefik\.(http|tcp)\.(routers|services|middlewares)\.([^.]+)\.(.+)", re.IGNORECASE)
 # Labels that only configure Traefik's Docker provider.
 _NO_EFFECT = re.compile(r"traefik\.(enable|(docker|swarm)\..+|tags|constraint-label[\w-]*)", re.IGNORECASE)
@@ -89,22 +92,31 @@ def is_traefik(spec: ServiceSpec) -> bool:
     return "traefik" in spec.task.container.image.lower()
 
 
+def reads_labels(spec: ServiceSpec) -> bool:
+    """Whether the service is Traefik itself, on whatever port. An image such as traefik/whoami is an application."""
+    container = spec.task.container
+    has_socket = any(mount.source.endswith("docker.sock") for mount in container.mounts)
+    return is_traefik(spec) and (has_socket or bool(_TRAEFIK_IMAGE.fullmatch(container.image)))
+
+
 def proxy_among(asked: ServiceSpec, stored: Iterable[ServiceSpec]) -> str:
-    """The name of a service that publishes port 80 or 443 once `asked` is stored; empty if none does."""
+    """The name of a service that publishes port 80 or 443, or else of the Traefik in the stack of `asked`, or ""."""
     specs = (asked, *(spec for spec in stored if spec.annotations.name != asked.annotations.name))
-    return next((spec.annotations.name or "itself" for spec in specs if web_port(spec)), "")
+    stack = asked.annotations.labels.get(STACK)
+    own = (spec for spec in specs if stack and spec.annotations.labels.get(STACK) == stack and reads_labels(spec))
+    return next((spec.annotations.name or "itself" for spec in chain(filter(web_port, specs), own)), "")
 
 
 def left_to(name: str) -> str:
     """The warning that labels produce no routes because the service `name` handles them."""
-    return f"labels for Traefik are left to service {name}, which publishes port 80 or 443"
+    return f"labels for Traefik are left to service {name}, which runs Traefik or publishes port 80 or 443"
 
 
 def follow_labels(asked: ServiceSpec, stored: ServiceSpec, proxy: str = "") -> list[str]:
     """Regenerate the routes of `asked` that came from Traefik labels, if its labels differ from those of `stored`.
 
-    `asked` must already have the routes of `stored`, or newer ones. `proxy` names a service that publishes port 80 or
-    443, if there is one. Return warnings for the user.
+    `asked` must already have the routes of `stored`, or newer ones. `proxy` is the result of `proxy_among`.
+    Return warnings for the user.
     """
     if traefik_labels(asked) == traefik_labels(stored):
         return []

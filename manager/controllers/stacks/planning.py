@@ -44,6 +44,7 @@ from flota.stacks.additions import apply_additions, withhold_host_network
 from flota.stacks.changes import WRITES, deploy_changes, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.fingerprint import LABEL
+from flota.stacks.label_routes import leave_to_traefik
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.older_images import older_images
 from flota.stacks.one_shots import run_once
@@ -168,6 +169,7 @@ class _Planner:
         self.warnings += await withhold_names(self.store, self._caller, stack, services)
         # Work that grows with the stack's size runs in a thread, because the event loop sends Raft heartbeats.
         self.warnings += await asyncio.to_thread(apply_additions, stack, services)
+        self.warnings += await asyncio.to_thread(leave_to_traefik, stack, services)
         await asyncio.to_thread(_check, stack)
 
     async def deploy(self, *, prunes: bool, since: Baseline | None) -> Planned:

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import json
 from unittest.mock import patch
 
 import pytest
@@ -232,3 +233,33 @@ async def test_a_source_that_no_node_reports_may_be_on_one_that_is_down():
         tx.update(node)
         (spec,) = world.servers.stack_of(file(web=f"volumes: [{CERTIFICATES}]")).services
         assert "could not check" in (await missing({"shop_web": spec}, {}, tx, world.check_task))[-1]
+
+
+@pytest.mark.parametrize("from_git", [False, True])
+@on_virtual_time
+async def test_labels_are_left_to_the_stacks_traefik_unless_flota_serves_them_already_or_is_asked_to(from_git):
+    def text(**keys):
+        services = {"proxy": {"image": "traefik:3", "ports": ["8080:80"]}} if len(keys) > 1 else {}
+        for name, extension in keys.items():
+            labels = {f"traefik.http.routers.{name}.rule": f"Host(`{name}.example`)"}
+            services[name] = {"image": "app:1", "labels": labels, "x-flota": extension}
+        return json.dumps({"services": services})
+
+    async def served_after(text):
+        if from_git:
+            await (world.push(text) if world.store.followed_stacks.by_name("shop") else world.follow(text))
+        else:
+            await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(text)))
+            await asyncio.sleep(150)
+        return sorted(route.host for service in world.store.services for route in service.spec.routes)
+
+    async with swarm() as world:
+        assert await served_after(text(old={})) == ["old.example"]
+        tasks = {task.id for task in world.running()}
+        for _ in range(2):
+            served = await served_after(text(old={}, new={}, asked={"routes": ["@labels"]}))
+            assert served == ["asked.example", "old.example"]
+        assert tasks < {task.id for task in world.running()}
+        assert await served_after(text(old={"routes": []}, new={"routes": ["@labels"]}, asked={"routes": []})) == [
+            "new.example"
+        ]

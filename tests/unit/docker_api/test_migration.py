@@ -3,6 +3,8 @@
 import base64
 from typing import Any
 
+import pytest
+
 from flota.docker_api.docker_swarm import DockerSwarm
 from flota.docker_api.migration import MigrationPlan, ThisSwarm, plan
 from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
@@ -73,6 +75,17 @@ def test_traefik_labels_become_routes_unless_traefik_is_migrated_too() -> None:
         step = plan(DockerSwarm(services=[app, *others]), ThisSwarm(), {}).steps[0]
         assert [route.host for route in step.spec.routes] == hosts
         assert note in step.notes[0]
+
+
+@pytest.mark.parametrize(("stack", "hosts"), [("shop", []), ("other", ["a.b"])])
+def test_labels_are_left_to_a_traefik_of_the_same_stack_on_any_port(stack: str, hosts: list[str]) -> None:
+    def service(name: str, stack: str, labels: dict[str, str]) -> dict[str, Any]:
+        labels = labels | {"com.docker.stack.namespace": stack}
+        return {"Spec": {"Name": name, "Labels": labels, "TaskTemplate": {"ContainerSpec": {"Image": name}}}}
+
+    services = [service("app", "shop", {"traefik.http.routers.r.rule": "Host(`a.b`)"}), service("traefik", stack, {})]
+    step = plan(DockerSwarm(services=services), ThisSwarm(), {}).steps[0]
+    assert [route.host for route in step.spec.routes] == hosts
 
 
 def test_notes_mention_volumes_constraints_and_node_labels() -> None:

@@ -169,13 +169,19 @@ def test_labels_of_traefik_1_are_one_warning_unless_the_stack_runs_traefik(image
     assert finding.severity.name == severity
 
 
-def test_a_deploy_says_that_it_also_serves_the_labels_of_a_traefik_on_another_port():
-    proxy = "{image: traefik, ports: ['8080:80'], volumes: ['/var/run/docker.sock:/d']}"
+@pytest.mark.parametrize(
+    ("proxy", "is_traefik"),
+    [
+        ("image: 'traefik:v3', ports: ['8080:80']", True),
+        ("image: 'mirror:5000/library/traefik'", True),
+        ("image: my-traefik, volumes: ['/var/run/docker.sock:/d']", True),
+        ("image: traefik/whoami, ports: ['8080:80']", False),
+        ("image: 'traefik:5000/app'", False),
+    ],
+)
+def test_labels_are_meant_for_the_stacks_own_traefik_on_any_port(proxy, is_traefik):
     app = "image: x, labels: ['traefik.http.routers.r.rule=Host(`a.b`)']"
-    (finding,) = stack(f"services: {{app: {{{app}}}, proxy: {proxy}}}").warnings
-    remedied = stack(f"services: {{app: {{{app}, {finding.remedy.split('`')[1]}}}, proxy: {proxy}}}")
-    assert not remedied.warnings
-    assert not any(spec.routes for spec in remedied.services)
+    assert stack(f"services: {{app: {{{app}}}, proxy: {{{proxy}}}}}").behind_traefik == ["s_app"] * is_traefik
 
 
 @pytest.mark.parametrize(("device", "lines"), [("./db", [2]), ("db", [2]), ("/srv/db", [])])

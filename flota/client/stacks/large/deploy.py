@@ -36,6 +36,7 @@ from flota.stacks import records, unapplied
 from flota.stacks.additions import apply_additions
 from flota.stacks.difference import by_names, is_any_different
 from flota.stacks.fingerprint import same_secret
+from flota.stacks.label_routes import leave_to_traefik
 from flota.stacks.older_images import older_images
 from flota.stacks.plan import DeployPlan
 from flota.stacks.plan import plan as make_plan
@@ -92,9 +93,9 @@ async def _plan(
 ) -> tuple[DeployPlan, list[StackChange], tuple[str, str, str] | None]:
     """Return the plan, its changes, and the first change that the managers would refuse, as (kind, name, reason)."""
     existing = await inventory(session, stack.name)
-    if stack.additions:
+    if stack.additions or stack.behind_traefik:
         stack = copy.copy(stack)
-        for finding in apply_additions(stack, existing.services):
+        for finding in (*apply_additions(stack, existing.services), *leave_to_traefik(stack, existing.services)):
             session.warn(finding)
     verdict = unapplied.Verdict(stack.unapplied, "")
     if stack.restored is None:

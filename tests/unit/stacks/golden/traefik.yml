@@ -53,5 +53,5 @@ networks:
     name: public
 volumes:
   certificates: {}
-# Warning: FILES/traefik.yml:3: service traefik: labels for Traefik are left to service traefik, which publishes port 80 or 443
-# Warning: FILES/traefik.yml:29: service whoami: labels for Traefik are left to service traefik, which publishes port 80 or 443
+# Warning: FILES/traefik.yml:3: service traefik: labels for Traefik are left to service traefik, which runs Traefik or publishes port 80 or 443
+# Warning: FILES/traefik.yml:29: service whoami: labels for Traefik are left to service traefik, which runs Traefik or publishes port 80 or 443
