@@ -22,6 +22,8 @@ from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
 # The keys are "variable NAME", "runtime SERVICE VALUE", "seccomp SERVICE", "network NAME SETTING" and "volume NAME".
 VARIABLE, RUNTIME, SECCOMP, NETWORK, VOLUME = "variable", "runtime", "seccomp", "network", "volume"
+# Those of mistyped options are "encryption NETWORK" and "access SERVICE TARGET".
+ENCRYPTION, ACCESS = "encryption", "access"
 REMEDIES = {
     VARIABLE: "set each variable, or write ${NAME:-} to allow an empty value ($$ is a dollar)",
     RUNTIME: "remove runtime: to run the service without that isolation",
@@ -29,6 +31,8 @@ REMEDIES = {
     "if an earlier release has ignored it, an admin starts it with `flota service update --seccomp-profile FILE`",
     NETWORK: "name a new network that has the setting, so that the services move to it",
     VOLUME: "correct its name, create it with `flota volume create`, or remove `external: true`",
+    ENCRYPTION: "write `encrypted` (an existing network needs a new name for that), or remove the option",
+    ACCESS: "write `ro` or `rw` as the mount's option",
 }
 
 _COMMENT = re.compile(r"(?:^|\s)#.*")
@@ -104,6 +108,8 @@ def judge(stack: Stack, state: StackState, last: LastRevisions) -> Verdict:
             for setting in protections_of(spec) - protections_of(existing.spec):
                 entries[f"{NETWORK} {name} {setting}"] = f"network {name} exists, and cannot become {setting}"
     passing = set(filter(last.had, entries))
+    if not (last.revisions and all(revision.lists_unapplied for revision in last.revisions)):
+        passing.update(entries.keys() & _unrecorded(state))
     for service in stack.services:
         key = f"{SECCOMP} {(name := service.annotations.name)}"
         if _running_profile(name, state):
@@ -128,6 +134,14 @@ def settle_profiles(stack: Stack, state: StackState) -> list[str]:
             command = f"flota service update --seccomp-profile FILE {shell_words(name)}"
             warnings += [f"{gap}; to restart it with the profile, an admin runs: {command}"] if gap else []
     return warnings
+
+
+def _unrecorded(state: StackState) -> Iterator[str]:
+    """Yield the keys that the stack may run with already, if an earlier release or another client has deployed it."""
+    yield from (f"{ENCRYPTION} {name}" for name in state.networks)
+    for name, service in state.services.items():
+        container = service.spec.task.container
+        yield from (f"{ACCESS} {name} {mount.target}" for mount in container.mounts if not mount.read_only)
 
 
 def _running_profile(name: str, state: StackState) -> str:

@@ -6,7 +6,7 @@ This applies to input that was written for Docker: Compose files, and requests t
 import ipaddress
 import posixpath
 import stat
-from collections.abc import Callable, Iterator, MutableSequence
+from collections.abc import Callable, Iterator, Mapping, MutableSequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -82,6 +82,14 @@ def _clean_file(file: FileTarget, directory: str) -> None:
         file.name = posixpath.normpath(posixpath.join(directory, file.name))
     if file.mode != stat.S_IMODE(file.mode):
         file.mode &= 0o777
+
+
+def mistyped_encryption(options: Mapping[str, str]) -> list[str]:
+    """Return the options of an overlay network that resemble `encrypted`, if it does not have that option itself."""
+    if ENCRYPTED_OPTION in options:
+        return []
+    switched_on = (option for option, value in options.items() if value.lower() not in FALSE)
+    return sorted(one for one in switched_on if did_you_mean(one.rpartition(".")[2].lower(), [ENCRYPTED_OPTION]))
 
 
 def clean_overlay(spec: NetworkSpec) -> list[Finding]:

@@ -7,9 +7,11 @@ from collections.abc import Iterable
 
 from flota.model.text_files import decoded
 from flota.specs.findings import Finding
+from flota.specs.ineffective import mistyped_encryption
 from flota.specs.rules.container import LARGEST_PROFILE
 from flota.specs.syntax.mounts import absolute
 from flota.specs.syntax.security_options import security_options
+from flota.stacks.compose.canonical.mounts import DoubtfulTarget
 from flota.stacks.compose.files import read_bytes
 from flota.stacks.compose.limits import CONTENT, spend
 from flota.stacks.compose.loading import Project
@@ -17,7 +19,7 @@ from flota.stacks.compose.tree import Place, SourceLocation
 from flota.stacks.errors import ComposeError, one_line
 from flota.stacks.model import Stack
 from flota.stacks.translation.names import scoped
-from flota.stacks.unapplied import NETWORK, RUNTIME, SECCOMP, VARIABLE, protections_of
+from flota.stacks.unapplied import ACCESS, ENCRYPTION, NETWORK, RUNTIME, SECCOMP, VARIABLE, protections_of
 from flota.v1.specs_pb2 import NetworkSpec
 
 # These isolate a task no better than the node's own runtime does.
@@ -44,7 +46,12 @@ def add_protections(stack: Stack, project: Project) -> None:
     for name, place in project.unset.items():
         add(f"{VARIABLE} {name}", f"the variable {name} is not set", place)
     networks = project.tree.get("networks", {})
+    created = {spec.annotations.name for spec in stack.networks}
     for key, entry in networks.items():
+        if (name := entry.get("name") or scoped(stack.name, key)) in created:
+            for option in mistyped_encryption(entry.get("driver_opts", {})):
+                text = f"network {key} has the unknown option {option}"
+                add(f"{ENCRYPTION} {name}", text, entry.place_of("driver_opts"))
         if entry.get("external") and (NETWORK, name := entry.get("name") or key) in stack.external:
             asked = NetworkSpec(internal=entry.get("internal", False))
             asked.driver.options.update(entry.get("driver_opts", {}))
@@ -57,6 +64,10 @@ def add_protections(stack: Stack, project: Project) -> None:
     containers = {spec.annotations.name: spec.task.container for spec in stack.services}
     for key, service in project.tree["services"].items():
         name = scoped(stack.name, key)
+        for mount in service.get("volumes", ()):
+            if isinstance(target := mount["target"], DoubtfulTarget):
+                text = f"the mount at {target} of service {key} has an unknown option, and is writable"
+                add(f"{ACCESS} {name} {target}", text, mount.place)
         if (runtime := service.get("runtime", "")) not in _PLAIN_RUNTIMES:
             text = f"service {key} cannot get the runtime {runtime}"
             add(f"{RUNTIME} {name} {runtime}", text, service.place_of("runtime"))

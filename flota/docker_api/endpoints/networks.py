@@ -15,15 +15,14 @@ from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import container, requests
 from flota.docker_api.translation.machine import is_manager
 from flota.docker_api.translation.unsupported import refuse_of_bridge
-from flota.model.networks.network_options import BRIDGE, ENCRYPTED_OPTION, PREDEFINED
+from flota.model.networks.network_options import BRIDGE, PREDEFINED
 from flota.model.task_states import is_terminal
 from flota.rpc.errors import AlreadyExists, NotFound, Unsupported
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
 from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork, networks_of
-from flota.specs.errors import did_you_mean
 from flota.specs.findings import Finding
-from flota.specs.ineffective import clean_overlay
+from flota.specs.ineffective import clean_overlay, mistyped_encryption
 from flota.v1.containers_pb2 import CreateBridgeRequest, RemoveBridgeRequest
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,
@@ -167,8 +166,7 @@ async def _create_local(call: Call, spec: NetworkSpec) -> Network:
 
 def _clean_overlay(spec: NetworkSpec) -> list[Finding]:
     # Docker's client prints no warning of this request, so a mistyped `encrypted` is left for the managers to refuse.
-    unknown = spec.driver.options.keys() - {ENCRYPTED_OPTION}
-    return [] if any(did_you_mean(option.lower(), [ENCRYPTED_OPTION]) for option in unknown) else clean_overlay(spec)
+    return [] if mistyped_encryption(spec.driver.options) else clean_overlay(spec)
 
 
 async def create(call: Call) -> web.StreamResponse:

@@ -33,6 +33,8 @@ _KEYS = (*_SETTINGS, "consistency")
 # These keys need no value.
 _SWITCHES = (*(key for key, setting in _SETTINGS.items() if not setting.value), "ro", "bind-create-source")
 # Matches Windows paths (C:\data:/data, C:/data:/data), but not a:/data, which mounts the volume a.
+# SELinux labels and hints for other systems.
+_WITHOUT_EFFECT = ("z", "Z", "cached", "delegated", "consistent")
 _WINDOWS = re.compile(r"[A-Za-z]:(?:\\|/[^:]*:/)")
 
 
@@ -163,6 +165,12 @@ def parse_short_volume(text: str, folder: str) -> tuple[Mount, list[str]]:
     ]
 
 
+def leaves_access_open(text: str) -> bool:
+    """Whether a short volume has an option that no mount has, such as `r0`, and neither `ro` nor `rw`."""
+    options = {option for part in text.split(":")[2:] for option in part.split(",")}
+    return not options & {"ro", "rw"} and bool(options - {"", "nocopy", *words(Mount.Propagation), *_WITHOUT_EFFECT})
+
+
 def _short_option(mount: Mount, option: str) -> bool:
     """Apply an option; False if this type of mount has no such option."""
     if option in ("ro", "rw"):
@@ -172,8 +180,7 @@ def _short_option(mount: Mount, option: str) -> bool:
     elif option in words(Mount.Propagation) and mount.type == Mount.TYPE_BIND:
         mount.bind_propagation = words(Mount.Propagation)[option]
     else:
-        # SELinux labels and hints for other systems have no effect here.
-        return option in ("z", "Z", "cached", "delegated", "consistent")
+        return option in _WITHOUT_EFFECT
     return True
 
 

@@ -10,6 +10,7 @@ from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.syntax.mounts import (
     absolute,
     check_mount,
+    leaves_access_open,
     parse_short_tmpfs,
     parse_short_volume,
     set_recursive,
@@ -32,6 +33,12 @@ _READERS = readers(MOUNT_SETTINGS, {"volume": {"labels": pairs()}})
 
 class RelativeSource(str):
     """The absolute source of a bind mount that the file gives as a relative path."""
+
+    __slots__ = ()
+
+
+class DoubtfulTarget(str):
+    """The target of a mount that is writable only because an unknown option is ignored."""
 
     __slots__ = ()
 
@@ -70,7 +77,7 @@ def _short_mount(text: str, folder: str, location: SourceLocation) -> Map:
         entry.put("source", _bind_source(text.partition(":")[0], folder))
     elif mount.source:
         entry.put("source", mount.source)
-    entry.put("target", mount.target)
+    entry.put("target", DoubtfulTarget(mount.target) if leaves_access_open(text) else mount.target)
     if mount.read_only:
         entry.put("read_only", True)
     if mount.bind_propagation:

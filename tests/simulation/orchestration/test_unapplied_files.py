@@ -34,6 +34,8 @@ GAPS = {
     "seccomp": ("security_opt: ['seccomp:a.json']", "", "cannot read /none/a.json", "file-not-applied"),
     "internal": ("", "networks: {default: {internal: true}}", "shop_default .* become internal", "file-not-applied"),
     "encrypted": ("", "networks: {default: {driver_opts: {encrypted: ''}}}", "become encrypted", "file-not-applied"),
+    "encrypt": ("", "networks: {default: {driver_opts: {encrypt: ''}}}", "unknown option encrypt", "file-not-applied"),
+    "r0": ("volumes: ['data:/d:r0']", "volumes: {data: {}}", "/d of service db has an unknown", "file-not-applied"),
     "volume": (f"{MOUNT}, scale: 0", EXTERNAL, "external volume old exists on no node", "file-not-applied"),
 }  # fmt: skip
 each_gap = pytest.mark.parametrize(("keys", "top", "refusal", "code"), GAPS.values(), ids=GAPS)

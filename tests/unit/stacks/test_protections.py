@@ -12,6 +12,7 @@ from flota.stacks.translation.stack import translate
 from flota.stacks.unapplied import LastRevisions, judge, settle_profiles
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StackRevision, StackSource, StoredRevision
+from tests.unit.stacks.helpers import stack as stack_of
 
 PROFILE = {"defaultAction": "SCMP_ACT_ALLOW", "comment": "$HOME"}
 FILE = "services: {db: {image: app, security_opt: [%s]}}"
@@ -94,3 +95,39 @@ def test_a_profile_that_an_admin_has_started_stays_and_follows_its_file(tmp_path
     deployed_after_0_10(changed, running=running)
     assert profile_of(changed) == {"defaultAction": "SCMP_ACT_LOG"}
     assert "cannot read" in deployed_after_0_10(translated(tmp_path, "seccomp=none.json"), running=running)[0]
+
+
+@pytest.mark.parametrize("option", ["r0", "readonly", "RO", "z,read-only"])
+def test_an_unknown_option_that_leaves_a_mount_writable_is_unapplied(option):
+    made = stack_of(f"services: {{a: {{image: x, volumes: ['/srv:/d:{option}']}}, b: {{extends: a}}}}")
+    assert sorted(made.unapplied) == ["access s_a /d", "access s_b /d"]
+
+
+@pytest.mark.parametrize("option", ["ro", "Z", "cached,z", "delegated", "rshared", "nocopy", "ro,U", "rw,U"])
+def test_dockers_options_and_a_stated_access_are_applied(option):
+    assert not stack_of(f"services: {{a: {{image: x, volumes: ['/srv:/d:{option}']}}}}").unapplied
+
+
+@pytest.mark.parametrize(
+    ("options", "is_unapplied"),
+    [
+        ("encrypt: ''", True),
+        ("Encrypted: 'true'", True),
+        ("com.docker.network.driver.encryption: 'true'", True),
+        ("encrypt: 'false'", False),
+        ("encrypt: '', encrypted: ''", False),
+        ("com.docker.network.driver.overlay.vxlanid_list: '4097', com.docker.network.bridge.enable_icc: 'true'", False),
+        ("com.docker.network.windowsshim.interface: a, com.docker.network.driver.mtu: 1400, foo: bar", False),
+    ],
+)
+def test_a_mistyped_encryption_is_unapplied(options, is_unapplied):
+    made = stack_of(f"services: {{a: {{image: x}}}}\nnetworks: {{default: {{driver_opts: {{{options}}}}}}}")
+    assert list(made.unapplied) == ["encryption s_default"] * is_unapplied
+
+
+@pytest.mark.parametrize("was_read_only", [False, True])
+def test_a_mount_that_docker_has_deployed_passes_only_if_it_is_writable_already(was_read_only):
+    made = stack_of("services: {a: {image: x, volumes: ['/srv:/d:r0']}}")
+    running = Service(spec=made.services[0])
+    running.spec.task.container.mounts[0].read_only = was_read_only
+    assert bool(judge(made, StackState(services={"s_a": running}), LastRevisions([])).refusal) == was_read_only
