@@ -600,13 +600,16 @@ class Worker:
         if self._components is not None:
             session = self._components.session
             # Replacement tasks start as soon as the session ends, and may mount the same network share.
-            if not kill and (stuck := await self._tasks.end_writers()) and not force:
+            obstacles = [
+                f"task {task_name(task)} survives SIGKILL and may still write to its mounts; "
+                "restore their storage or reboot the machine"
+                for task in (() if kill else await self._tasks.end_writers())
+            ]
+            if force or not obstacles:
+                await session.leave()
+            if not (force or kill) and (obstacles := obstacles or await self._tasks.save_volumes()):
                 # Reconnect, because a new session resends the assignments that were skipped meanwhile.
                 await self._stop_components()
                 await self._settle()
-                raise FailedPrecondition(
-                    f"this node stays in the swarm: task {task_name(stuck[0])} survives SIGKILL and may still write to "
-                    "its mounts; restore their storage or reboot the machine, or use --force"
-                )
-            await session.leave()
+                raise FailedPrecondition(f"this node stays in the swarm: {obstacles[0]}, or use --force")
         return await self._tasks.remove_all(kill)

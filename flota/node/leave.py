@@ -7,7 +7,7 @@ node.json first, so that after a power failure the machine is either still a mem
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 
 import grpc
@@ -15,7 +15,6 @@ import grpc.aio
 import structlog
 
 from flota.model.error_reasons import Reason
-from flota.model.volumes.kept_files import only_files
 from flota.node import record as records
 from flota.node.node import Node
 from flota.node.rejoin import worker_status
@@ -26,7 +25,7 @@ from flota.v1.control_pb2 import GetNodeRequest, ListNodesRequest, UpdateNodeReq
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.local_pb2 import ListLocalTasksRequest, RemoveAllTasksRequest
 from flota.v1.local_pb2_grpc import AgentStub
-from flota.v1.objects_pb2 import ManagerStatus, Task
+from flota.v1.objects_pb2 import ManagerStatus
 from flota.v1.objects_pb2 import Node as NodeObject
 from flota.v1.types_pb2 import NodeRole
 
@@ -57,7 +56,7 @@ _FORCE = (
 
 
 async def leave(node: Node, force: bool) -> None:
-    """Leave the cluster. With `force`, leave even if that loses files or the managers' quorum. Raises a FlotaError."""
+    """Leave the cluster. With `force`, leave even if the remaining managers lose their quorum. Raises a FlotaError."""
     if not node.is_member:
         raise FailedPrecondition("This node is not part of a swarm", reason=Reason.WRONG_SWARM_STATE)
     if node.operation:
@@ -69,8 +68,6 @@ async def leave(node: Node, force: bool) -> None:
             raise FailedPrecondition(node.membership_error)
         node.operation = "leave"
         try:
-            if not force:
-                await _check_no_files(node)
             if node.is_manager:
                 await _demote_or_fail(node, force)
             # From here on the work is completed even if the caller cancels.
@@ -78,22 +75,6 @@ async def leave(node: Node, force: bool) -> None:
         finally:
             node.operation = ""
     _log.info("left the swarm")
-
-
-async def _check_no_files(node: Node) -> None:
-    """Raise FailedPrecondition if the tasks have files in a VOLUME, which are deleted with them."""
-    tasks: Iterable[Task] = ()
-    # A node whose worker is broken must still be able to leave.
-    with suppress(grpc.aio.AioRpcError):
-        if node.worker.running:
-            tasks = (await AgentStub(node.worker.channel).ListTasks(ListLocalTasksRequest(), timeout=_CALL)).tasks
-    for task in (task for task in tasks if not task.inherited_volumes.may_start_empty):
-        for path, directory in sorted(only_files(task).items()):
-            raise FailedPrecondition(
-                f"leaving would delete the files of service {task.service_annotations.name} in its image's VOLUME "
-                f"{path}. To keep them, mount a new named volume there, or copy tasks/{directory}/_data out of this "
-                "node's state directory. Use `--force` to delete them."
-            )
 
 
 async def _leave(node: Node, force: bool) -> None:

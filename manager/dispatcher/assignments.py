@@ -553,6 +553,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.networks != new.networks
         or old.spec != new.spec
         or old.measured != new.measured
+        or old.saved_volumes != new.saved_volumes
         or old.must_listen != new.must_listen
         or old.declares_ports != new.declares_ports
         or old.awaited_ports != new.awaited_ports

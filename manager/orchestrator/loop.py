@@ -25,6 +25,7 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.model.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.specs.rollout.lifecycle import awaits_ports, classify
 from flota.specs.rollout.slots import is_global
+from flota.specs.volumes.image_volumes import ending_volumes
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 
@@ -213,7 +214,8 @@ class Orchestrator(WatchLoop):
         self._dirty |= dict.fromkeys(id for id, awaited in self._waiting.items() if awaited & names)
 
     def _note_cluster(self, cluster: Cluster, old: Cluster) -> None:
-        if (cluster.spec.lost_after, cluster.spec.volume_on_loss) != (old.spec.lost_after, old.spec.volume_on_loss):
+        before, now = ((one.spec.lost_after, one.spec.volume_on_loss, one.feature_level) for one in (old, cluster))
+        if before != now:
             for service in self._store.services:
                 self._enqueue(service.id)
 
@@ -244,7 +246,10 @@ class Orchestrator(WatchLoop):
         decided = (
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial
         )
-        if ended or awaited or contested or decided or task_ports.is_news(old, task) or not is_replica(task):
+        reported = task_ports.is_news(old, task) or (
+            ending_volumes(old.status.container) != ending_volumes(task.status.container)
+        )
+        if ended or awaited or contested or decided or reported or not is_replica(task):
             self._enqueue(task.service_id)
 
     def _is_contested(self, task: Task) -> bool:

@@ -49,7 +49,7 @@ def decide(service_id: str, world: World) -> Decision:
     service = world.tables.services.get(service_id)
     tasks = world.tables.tasks.by("service", service_id)
     if service is None:
-        return Decision(drop(Service(id=service_id), tasks, TaskState.TASK_STATE_REMOVE, world))
+        return _remove(service_id, tasks, world)
     if mode_of(service.spec) == UNKNOWN_MODE:
         # A newer release created this mode. Leave the tasks unchanged until a manager of that release leads again.
         return Decision()
@@ -58,6 +58,14 @@ def decide(service_id: str, world: World) -> Decision:
     decision = _decide_replicas(service, of_kinds(tasks, ORCHESTRATED), world)
     one_offs.tidy(service, world, decision)
     return decision
+
+
+def _remove(service_id: str, tasks: Iterable[Task], world: World) -> Decision:
+    """Remove the tasks of a deleted service, with the files in their VOLUMEs."""
+    groups = drop(Service(id=service_id), tasks, TaskState.TASK_STATE_REMOVE, world)
+    for changed in (changed for group in groups for changed in group.update if isinstance(changed, Task)):
+        changed.ClearField("saved_volumes")
+    return Decision(groups)
 
 
 def _decide_replicas(service: Service, tasks: list[Task], world: World) -> Decision:
@@ -172,6 +180,7 @@ def _amend_tasks(service: Service, tasks: list[Task], world: World, decision: De
         decision.amendments += filter(None, (updated_in_place(service, task, world.tables) for task in tasks))
         decision.amendments += task_ports.amendments(service, tasks, world, decision)
         decision.amendments += image_volumes.with_late_inheritance(service, world.tables)
+        decision.amendments += image_volumes.with_saved_volumes(service, world.tables)
     _record_blocked_stops(tasks, world, decision)
     _write_amendments(service, world, decision)
 

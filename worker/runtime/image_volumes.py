@@ -56,16 +56,25 @@ class Places:
         return self.states / directory / "_data"
 
 
-def holds_files(top: Path) -> bool:
-    """Whether a file below `top` has content. Mount points, sockets and empty lock files do not count."""
+def holds_files(top: Path, after: int = 0) -> bool:
+    """Whether a file below `top` has content. Mount points, sockets and empty lock files do not count.
+
+    With `after`, in nanoseconds, the file must have changed later.
+    """
     for folder, _, names in os.walk(top):
         for name in names:
             try:
-                if os.lstat(f"{folder}/{name}").st_size:
+                if (file := os.lstat(f"{folder}/{name}")).st_size and file.st_ctime_ns > after:
                     return True
             except FileNotFoundError:
                 continue
     return False
+
+
+def has_writes(data: Path) -> bool:
+    """Whether a VOLUME's directory has other files than the image has put there. Raises OSError."""
+    # The last change of the parent is the end of that copy, which deletes a marker there (volumes/filling.py).
+    return exists(data) and holds_files(data, after=data.parent.stat().st_mtime_ns)
 
 
 def would_hide(source: Path, volume: Path) -> bool:

@@ -87,6 +87,7 @@ from flota.worker.runtime.usage import Gauges
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.watchdogs import Watchdogs
 from flota.worker.runtime.workspace import Workspace
+from flota.worker.volumes import saved
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.store import Volumes
 
@@ -327,6 +328,16 @@ class Runtime:
                 await copy_up(source, target)
         except OSError as error:
             raise ContainerError(f"volume {name} could not be filled: {error}") from None
+
+    async def save_volume(self, directory: str, name: str, labels: Mapping[str, str], *, is_held: bool) -> bool:
+        """Move a VOLUME's directory into a new named volume, if it `is_held` or has writes.
+
+        Returns whether that volume exists. Raises OSError, ContainerError.
+        """
+        data = self._kept_data(directory)
+        if await self._in_thread(image_volumes.holds_files if is_held else image_volumes.has_writes, data):
+            await saved.save(self.volumes, data, name, labels)
+        return await self._in_thread(self.volumes.get, name) is not None
 
     def _kept_data(self, directory: str) -> Path:
         return image_volumes.Places(self._directories.states, self.volumes.directory).data(directory)

@@ -63,6 +63,7 @@ from flota.worker.tasks.readiness import ReadinessMonitor, check_of
 from flota.worker.tasks.readiness.health import Unhealthy
 from flota.worker.tasks.restart_in_place import RestartInPlace
 from flota.worker.tasks.restarting import LocalRestarts
+from flota.worker.tasks.saved_volumes import TaskVolumes
 from flota.worker.tasks.state_machine import (
     ASSIGNED,
     ENDINGS,
@@ -204,6 +205,11 @@ class Controller:
         return self._program.prepared
 
     @property
+    def volumes(self) -> TaskVolumes:
+        """The image's VOLUMEs, as of now."""
+        return TaskVolumes(self.task, self.status, self.prepared, self._parts)
+
+    @property
     def found_ended(self) -> bool:
         """Whether the program exited while no worker ran."""
         return self._program.found_ended
@@ -264,6 +270,7 @@ class Controller:
     def remove(self) -> None:
         """Stop the task and remove all its resources, because the managers deleted it."""
         self._removed.set()
+        self._changed.set()
         self.end()
 
     def end(self) -> None:
@@ -591,10 +598,15 @@ class Controller:
     async def _clean_up(self) -> None:
         """Remove the container, and archive its log when the managers delete the task."""
         await self._owner.recorded()
+        await self.volumes.save_requested()
         if not self._removed.is_set() and self.task.desired_state != _REMOVE:
             await self._teardown.clean_up(keep=True)
             self.cleared.set()
-            await self._removed.wait()
+            while not self._removed.is_set():
+                # The managers' request may come after the end, and a failed attempt is repeated.
+                await self._changed.wait()
+                self._changed.clear()
+                await self.volumes.save_requested()
         await self._teardown.archive_log(self.task, self.status)
         await self._teardown.clean_up(keep=False)
         self.cleared.set()

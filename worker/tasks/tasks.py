@@ -31,6 +31,7 @@ from flota.worker.tasks.clients import Clients
 from flota.worker.tasks.controller import Controller, Owner
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.journal import Journal, Remembered
+from flota.worker.tasks.saved_volumes import save_latest
 from flota.worker.tasks.state_machine import COMPLETE, READY, RUNNING, STARTING, is_over
 from flota.worker.tasks.template import as_it_runs
 
@@ -174,10 +175,16 @@ class Tasks:
         self._closed = True
         self._remove_unassigned()
         count = len(self._controllers)
-        for task_id in list(self._controllers):
+        # A directory is deleted with the task that created it, which may be any earlier one of its service.
+        with_files = {one.task.service_id for one in self._controllers.values() if one.volumes.may_have_files}
+        for task_id in [one.id for one in self._controllers.values() if one.task.service_id not in with_files]:
             self._remove(task_id)
         if kill:
             await asyncio.gather(*(controller.kill() for controller in self._controllers.values()))
+        for failure in await self.save_volumes():
+            _log.warning("leaving deletes files", reason=failure)
+        for task_id in list(self._controllers):
+            self._remove(task_id)
         running = [(self._controllers[task_id], one) for task_id, one in self._running.items()]
         await asyncio.gather(*(controller.unless_it_hangs(asyncio.wait([one])) for controller, one in running))
         if self._running:
@@ -185,6 +192,12 @@ class Tasks:
         self._journal.compact()
         await self._journal.written()
         return count
+
+    async def save_volumes(self) -> list[str]:
+        """Stop the tasks that may have files in a VOLUME, and save those. Return a line for each failure."""
+        with_files = {one.id for one in self._controllers.values() if one.volumes.may_have_files}
+        await self._end(lambda task: task.id in with_files)
+        return await save_latest([one.volumes for one in self._controllers.values() if not one.is_removed])
 
     async def evict(self, task_id: str, reason: str) -> None:
         """Kill a running task, which fails with `reason`. Returns when its writable layer is deleted."""
@@ -226,7 +239,10 @@ class Tasks:
             self._journal.assigned(task)
             self._run(controller)
             return
-        if controller.task.desired_state != task.desired_state or is_over(task.status.state):
+        is_news = (
+            controller.task.desired_state != task.desired_state or controller.task.saved_volumes != task.saved_volumes
+        )
+        if is_news or is_over(task.status.state):
             self._journal.assigned(task)
         controller.assign(task)
         if task.id not in self._running:

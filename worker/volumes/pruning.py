@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import FlotaError
-from flota.specs.volumes.kept_names import original_of
+from flota.specs.volumes.kept_names import original_of, service_of_saved
 from flota.worker.volumes.record import Volume
 
 AskManagers = Callable[[list[str]], Awaitable[Mapping[str, str]]]
@@ -22,6 +22,8 @@ async def to_keep(unused: Sequence[Volume], ask: AskManagers) -> dict[str, str]:
     for volume in unused:
         if original := original_of(volume.name):
             kept[volume.name] = f"it may have writes that volume {original} lacks"
+        elif service := service_of_saved(volume.name):
+            kept[volume.name] = f"it has files that service {service} has written"
         elif ANONYMOUS not in volume.labels and not volume.options:
             compared.append(volume)
     try:

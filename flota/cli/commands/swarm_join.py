@@ -123,7 +123,7 @@ def _token(given: str | None, file: str | None) -> str:
 
 
 @click.command(cls=Command, examples=["flota swarm leave", "flota swarm leave --force"])
-@click.option("-f", "--force", is_flag=True, help="Leave even as the last manager, or if files or the quorum are lost.")
+@click.option("-f", "--force", is_flag=True, help="Leave even as the last manager, or if the others lose quorum.")
 @with_session
 async def leave(session: Session, force: bool) -> None:
     """Make this node leave its swarm; its tasks stop.

@@ -26,7 +26,8 @@ for table in tcp tcp6 udp udp6; do
 done
 ls /sys/class/net 2>/dev/null | say interface
 ls /var/lib/flota/containers 2>/dev/null | grep -v '\.' | say container
-ls /var/lib/flota/volumes 2>/dev/null | head -n 1 | say volume
+# Leaving the swarm turns the files in an image's VOLUME into a named volume.
+ls -d /var/lib/flota/volumes/* /var/lib/flota/tasks/*/volumes 2>/dev/null | head -n 1 | say volume
 journals=$(ls /var/lib/flota/take-overs/*.json 2>/dev/null)
 if [ -n "$journals" ] && command -v docker >/dev/null; then
   grep -lE '"phase": *"(deploying|done)"' $journals | sed 's,.*/,,; s/\.json$//' | say taken_over

@@ -52,7 +52,8 @@ def may_receive(mount: Mount) -> bool:
 
 def ending_volumes(status: ContainerStatus) -> list[str]:
     """The VOLUMEs without a mount whose files may matter, and that no later task takes over."""
-    return [path for path in status.unmounted_volumes if path not in status.kept_volumes and not is_transient(path)]
+    paths = (*status.unmounted_volumes, *(one.image_path for one in status.hidden_volumes))
+    return [path for path in paths if path not in status.kept_volumes and not is_transient(path)]
 
 
 def remedies(path: str) -> str:

@@ -7,11 +7,18 @@ import re
 
 _DIVERGED = re.compile(r"(.+)\.diverged-\d+(-\d+)?")
 _REPLACED = re.compile(r"(.+)\.replaced-\d{8}-\d{6}-\w{4}")
+_SAVED = re.compile(r"(.+)\.saved-\d{8}-\d{6}-\w{4}")
 
 
 def original_of(name: str) -> str:
     """Return the name of the volume whose state this one keeps; empty for an ordinary volume."""
     match = _DIVERGED.fullmatch(name) or _REPLACED.fullmatch(name)
+    return match[1] if match else ""
+
+
+def service_of_saved(name: str) -> str:
+    """Return the name of the service whose ended task has written this volume's files; empty for any other volume."""
+    match = _SAVED.fullmatch(name)
     return match[1] if match else ""
 
 

@@ -18,7 +18,7 @@ from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.sort_keys import slot_order
-from flota.specs.volumes.image_volumes import is_disposable, mount_at
+from flota.specs.volumes.image_volumes import ending_volumes, is_disposable, mount_at
 from flota.v1.objects_pb2 import InheritedVolumes, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import TaskState
@@ -54,7 +54,8 @@ def paths_at_risk(holder: Task | None, spec: TaskSpec) -> list[str]:
     """The VOLUMEs with files that a task of `spec` needs from the holder, as no mount keeps them."""
     if holder is None:
         return []
-    unmounted = (path for path in holder.status.container.held_volumes if not _is_mounted(path, holder))
+    held = (path for path in holder.status.container.held_volumes if path not in holder.saved_volumes)
+    unmounted = (path for path in held if not _is_mounted(path, holder))
     return sorted(path for path in unmounted if not is_disposable(path, spec.container.mounts))
 
 
@@ -85,7 +86,7 @@ def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> Inherit
     for path, directory in status.kept_volumes.items():
         # A rollback goes on using the named volume that has received the files. An update may unmount it.
         is_unmounted = is_update and _is_mounted(path, holder) and mount_at(path, spec.container.mounts) is None
-        if not is_unmounted and not is_disposable(path, spec.container.mounts):
+        if not is_unmounted and not is_disposable(path, spec.container.mounts) and path not in holder.saved_volumes:
             left.directories[path] = directory
     left.held[:] = sorted(set(status.held_volumes) & set(left.directories))
     is_own = any(not directory.startswith(NAMED) for directory in left.directories.values())
@@ -106,6 +107,24 @@ def with_late_inheritance(service: Service, tables: ReadTables) -> Iterator[Task
             changed = copy.deepcopy(task)
             changed.inherited_volumes.MergeFrom(left)
             yield changed
+
+
+def with_saved_volumes(service: Service, tables: ReadTables) -> Iterator[Task]:
+    """Yield a changed copy of the task that started last, if its node must save other VOLUMEs when it ends."""
+    is_single = is_covered(service, tables)
+    if not (is_single or is_rolling_back(service)) or (task := last_started(service, tables)) is None:
+        return
+    paths = set(task.saved_volumes)
+    if is_single:
+        paths.update(ending_volumes(task.status.container))
+    elif task.HasField("inherited_volumes"):
+        # The rollback restores several replicas, which take nothing over.
+        paths.update(paths_at_risk(task, service.spec.task))
+    saved = sorted(path for path in paths if not is_disposable(path, service.spec.task.container.mounts))
+    if saved != task.saved_volumes:
+        changed = copy.deepcopy(task)
+        changed.saved_volumes[:] = saved
+        yield changed
 
 
 def _awaits_permission(task: Task) -> bool:

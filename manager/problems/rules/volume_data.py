@@ -66,7 +66,8 @@ ANONYMOUS = Code(
     "copies",
     ADVICE,
     meaning="The image of a service with one replica has files in a `VOLUME` that the service does not mount. Each "
-    "new task starts with the image's files again, as after an update, a crash or a drain. The same "
+    "new task starts with the image's files again, as after an update, a crash or a drain. What its predecessor wrote "
+    "is in a [saved volume](image-volumes.md#saved-volumes). The same "
     "applies to what a task of any service has written to its [copy of a project's files](project-files.md#files).",
     remedy="Save the files while the task runs, and then mount a named volume at that path. If they are disposable, "
     "acknowledge the problem.",
@@ -244,8 +245,9 @@ def anonymous_volumes(view: View, service: Service) -> Findings:
     if is_job(service) or not has_one_replica(service.spec):
         return
     name = service.spec.annotations.name
-    for path in sorted({path for status in _running(view, service) for path in ending_volumes(status)}):
-        text = f"the image of service {name} has a VOLUME at {path}: an update, a crash or a drain loses its files"
+    running = _running(view, service)
+    for path in sorted({path for one in running for path in ending_volumes(one) if path in one.unmounted_volumes}):
+        text = f"the image of service {name} has a VOLUME at {path}: each new task starts without its writes"
         yield ANONYMOUS.problem(service, text, _how_to_mount(service, path), part=path)
 
 

@@ -22,9 +22,10 @@ from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.copies.kept_states import is_kept
 from flota.manager.volumes.copies.plan import is_ready
 from flota.model.command_lines import shell_words
+from flota.model.volumes.volume_labels import SAVED_PATH
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
-from flota.specs.volumes.kept_names import is_diverged, original_of
+from flota.specs.volumes.kept_names import is_diverged, original_of, service_of_saved
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import Volume
 
@@ -50,8 +51,8 @@ STATE_KEPT = Code(
     "copies",
     ADVICE,
     meaning="A failover, a restore, a failed write or your choice has taken a state of a volume out of use. It may "
-    "have writes that the volume lacks. The problem names its node, and the size that it had then. No prune "
-    "removes it.",
+    "have writes that the volume lacks. A [saved volume](image-volumes.md#saved-volumes) is listed too. The problem "
+    "names its node, and the size that it had then. No prune removes it.",
     remedy="Mount it in a container, and save what you need. Then remove it with `flota volume rm --node NODE NAME`. "
     "Keep a state from before a failed write until [`volume-write-failed`](#volume-write-failed) is settled.",
 )
@@ -130,6 +131,8 @@ def kept_states(view: View, node: Node) -> Findings:
 
 
 def _content(view: View, kept: Volume) -> str:
+    if service := service_of_saved(kept.name):
+        return f"has what a task of service {service} wrote to {kept.labels.get(SAVED_PATH, 'its own files')}"
     name = original_of(kept.name)
     if not name:
         return "was replaced with the volume on another node"

@@ -18,7 +18,7 @@ from flota.model.volumes.volume_moves import recorded_serial
 from flota.rpc.errors import FlotaError
 from flota.specs.node_names import node_name
 from flota.specs.syntax.units import format_size
-from flota.specs.volumes.kept_names import original_of
+from flota.specs.volumes.kept_names import original_of, service_of_saved
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import lacks, needs_choice
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
@@ -70,6 +70,9 @@ class KeptStates(KeyedController[str]):
 
 def is_kept(volume: Volume, node: Node, tables: ReadTables) -> bool:
     """Whether the node's volume is a state that was taken out of use."""
+    if service_of_saved(volume.name):
+        # It is an ordinary volume once a service writes to it.
+        return not tables.volume_homes.by("name", volume.name)
     return bool(original_of(volume.name)) or is_replaced(volume, node, tables)
 
 

@@ -30,7 +30,7 @@ ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
 
 
 class KernelWithDisk(Kernel):
-    """Each image has an empty VOLUME at /data. The disk outlasts a loss of power."""
+    """Each image has a VOLUME at /data, which is empty except in "seeded". The disk outlasts a loss of power."""
 
     def __init__(self, machine):
         super().__init__(machine)
@@ -43,7 +43,9 @@ class KernelWithDisk(Kernel):
 
     async def create(self, container):
         paths = container_paths(self._disk / "run", self.places.states, self._disk, container.id)
-        paths.rootfs.mkdir(parents=True, exist_ok=True)
+        (paths.rootfs / "data").mkdir(parents=True, exist_ok=True)
+        if container.task.spec.container.image == "seeded":
+            (paths.rootfs / "data/code").write_text("1")
         image_volumes.choose(container, paths, self.places)
         for directory in container.image_volumes.kept.values():
             self.places.data(directory).mkdir(parents=True, exist_ok=True)
@@ -56,6 +58,11 @@ class KernelWithDisk(Kernel):
 
     def holds_files(self, directory):
         return image_volumes.holds_files(self.places.data(directory))
+
+    async def save_volume(self, directory, name, labels, *, is_held):
+        if self.holds_files(directory):
+            self.places.data(directory).rename(self._disk / name)
+        return (self._disk / name).exists()
 
     async def fill_volume(self, volume, directory):
         shutil.copytree(self.places.data(directory), self.places.data(volume), dirs_exist_ok=True)
@@ -81,6 +88,10 @@ class Swarm(FaultySwarm):
         [program] = self.programs(self.db)
         directory = self.store.tasks.get(program.task.id).status.container.kept_volumes["/data"]
         return program.machine.kernel.places.data(directory) / "rows"
+
+    @property
+    def saved(self) -> list[str]:
+        return [file.read_text() for file in self.folder.glob("*/*.saved-*/rows")]
 
     async def write(self) -> None:
         self.rows.write_text("1")
@@ -365,3 +376,86 @@ async def test_the_removal_of_a_node_names_the_files_that_stay_on_it(world, is_w
         await world.write()
     findings = await nodes.of_removal(world.store, world.store.nodes.get(world.home.id), [])
     assert ["VOLUME /data stay on" in finding for finding in findings] == [True] * is_written
+
+
+async def write_beside_the_images_files(world):
+    await world.edit(lambda spec: setattr(spec.task.container, "image", "seeded"))
+    for program in world.programs(world.db):
+        (data := program.machine.kernel.places.data(f"{program.task.id}/volumes/0")).mkdir(parents=True)
+        (data / "rows").write_text("1")
+
+
+@pytest.mark.parametrize(
+    ("change", "is_saved"),
+    [
+        (force, True),
+        (new_image, True),
+        (lambda spec: (force(spec), start_first(spec)), True),
+        (replicas(0), True),
+        (lambda spec: setattr(spec, "stopped", True), True),
+        (unnamed, False),
+    ],
+)
+@story
+async def test_writes_beside_the_images_files_are_saved_unless_they_are_disposable(world, change, is_saved):
+    await write_beside_the_images_files(world)
+    await world.edit(change)
+    assert world.saved == ["1"] * is_saved
+
+
+@story
+async def test_writes_beside_the_images_files_are_saved_after_a_loss_of_power(world):
+    await write_beside_the_images_files(world)
+    home = world.home
+    await home.lose_power()
+    await asyncio.sleep(60)
+    assert world.home is not home
+    home.boot()
+    await asyncio.sleep(60)
+    assert world.saved == ["1"]
+
+
+@story
+async def test_a_task_from_before_the_feature_level_is_saved_too(world):
+    level = world.store.cluster.feature_level
+    await world.set_cluster(lambda cluster: setattr(cluster, "feature_level", 12))
+    await write_beside_the_images_files(world)
+    await world.set_cluster(lambda cluster: setattr(cluster, "feature_level", level))
+    await asyncio.sleep(5)
+    await world.edit(lambda spec: setattr(spec, "stopped", True))
+    assert world.saved == ["1"]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@story
+async def test_nothing_is_saved_of_several_replicas_or_of_a_removed_service(world, count):
+    await world.edit(replicas(count))
+    await write_beside_the_images_files(world)
+    await (world.remove(world.db) if count == 1 else world.edit(force))
+    await asyncio.sleep(30)
+    assert not world.saved
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@story
+async def test_a_rollback_to_several_replicas_saves_the_files_of_the_single_one(world, count):
+    await world.edit(replicas(count))
+    await world.edit(lambda spec: (new_image(spec), replicas(1)(spec)))
+    await world.write()
+    await world.roll_back(world.db)
+    await asyncio.sleep(60)
+    assert len(world.programs(world.db)) == count
+    assert world.saved == ["1"] * (count > 1)
+
+
+@pytest.mark.parametrize("change", [force, unnamed])
+@story
+async def test_a_node_that_leaves_saves_a_stopped_services_files_unless_they_are_disposable(world, change):
+    await world.write()
+    home = world.home
+    await world.crash()
+    await world.edit(change)
+    await world.edit(lambda spec: setattr(spec, "stopped", True))
+    assert not world.saved
+    await home._tasks.remove_all(kill=False)
+    assert world.saved == ["1"] * (change is not unnamed)

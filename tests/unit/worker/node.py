@@ -98,6 +98,9 @@ class Node:
             raise ImageNotFound(f"no such image: {reference}")
         return FakeImage("sha256:1", self.image)
 
+    async def find(self, reference: str) -> FakeImage:
+        return FakeImage(reference, self.image)
+
     async def refresh(self, reference: str, credentials: Callable[[], Awaitable[str]] = ...) -> str:  # type: ignore[assignment]
         return ""
 
@@ -114,6 +117,11 @@ class Node:
 
     def kept_volumes(self, task: Task) -> dict[str, str]:
         return {}
+
+    async def save_volume(self, directory: str, name: str, labels, *, is_held: bool) -> bool:
+        if directory in self.with_files:
+            await self._do("save")
+        return directory in self.with_files
 
     # Networks.
 

@@ -111,7 +111,7 @@ def mount_above_the_images_volume(scene):
     scene.run_fix((yield), VOLUME="uncovered")
 
 
-@row("volume-anonymous", "services", "forgetful", "has a VOLUME at /data: an update, a crash or a drain loses")
+@row("volume-anonymous", "services", "forgetful", "has a VOLUME at /data: each new task starts without")
 def no_mount_for_the_images_volume(scene):
     (context := scene.folder / "forgetful").mkdir()
     (context / "Dockerfile").write_text("FROM busybox\nCOPY Dockerfile /data/\nVOLUME /data\n")

@@ -13,6 +13,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount, TaskState
 from flota.worker import process
+from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import Phase
 from flota.worker.tasks.hooks import STEP_SUFFIX
 from flota.worker.tasks.journal import Journal
@@ -150,6 +151,21 @@ async def test_a_leaving_node_ends_its_session_once_its_volume_writers_have_stop
     assert at_goodbye == {"db": "SHUTDOWN", "web": "RUNNING"}
     assert worker.known() == set()
     worker.journal.close()
+
+
+@virtual
+async def test_a_node_that_cannot_save_a_volumes_files_leaves_only_by_force(tmp_path: Path) -> None:
+    full = OSError("No space left on device")
+    node = Node(image=ImageConfig(volumes=("/data",)), with_files={"db/volumes/0"}, failures={"save": [full, full]})
+    worker = Worker(tmp_path, node)
+    worker.tasks.apply(update(named("db")), complete=True)
+    await settle()
+    leaving = AsyncMock(_tasks=worker.tasks)
+    with pytest.raises(FailedPrecondition, match="stays in the swarm: cannot save the VOLUME /data of service web"):
+        await process.Worker.remove_all(leaving, kill=False)
+    assert worker.known() == {"db"}
+    assert await process.Worker.remove_all(leaving, kill=False, force=True) == 1
+    await worker.crash()
 
 
 @pytest.mark.parametrize("step", ["kill", "detach", "remove"])

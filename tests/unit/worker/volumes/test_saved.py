@@ -1,0 +1,76 @@
+"""Which directories become saved volumes, and which of those stay."""
+
+import errno
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from flota.model.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
+from flota.worker.runtime.image_volumes import has_writes
+from flota.worker.volumes import saved
+from flota.worker.volumes.store import Volumes
+
+
+@pytest.fixture
+def volumes(tmp_path):
+    return Volumes(tmp_path / "volumes")
+
+
+async def save(volumes, number, run_time=None, path="/data"):
+    (data := volumes.directory.with_name("_data")).mkdir()
+    (data / "rows").write_text(str(number))
+    labels = {SAVED_PATH: path} | ({} if run_time is None else {SAVED_RUN_TIME: str(run_time)})
+    await saved.save(volumes, data, name := f"db.saved-20270101-000000-{number:04}", labels)
+    assert not data.exists()
+    return name
+
+
+def rows(volumes):
+    return [int((volumes.mountpoint(volume.name) / "rows").read_text()) for volume in volumes.all()]
+
+
+async def test_a_crash_loop_does_not_push_out_the_files_of_a_long_run(volumes):
+    for number, run_time in enumerate((9000, 1, 500, 1, 1, 1)):
+        await save(volumes, number, run_time)
+    assert rows(volumes) == [0, 2, 5]
+
+
+async def test_the_limit_spares_what_a_leave_has_saved_what_was_used_and_other_paths(volumes):
+    await save(volumes, 0)
+    await save(volumes, 1, 1, "/other")
+    await volumes.hold_existing("task", await save(volumes, 2, 1))
+    await volumes.release("task")
+    for number in range(3, 7):
+        await save(volumes, number, 100)
+    assert rows(volumes) == [0, 1, 2, 4, 5, 6]
+
+
+async def test_no_prune_removes_a_saved_volume(volumes):
+    name = await save(volumes, 0, 1)
+    assert await volumes.prune(lambda volume: True) == ([], {name: "it has files that service db has written"})
+
+
+async def test_the_files_are_copied_to_another_disk(volumes, monkeypatch):
+    def rename(source, target):
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    async def copy_up(content, data):
+        # The real program needs root.
+        shutil.copytree(content, data, dirs_exist_ok=True)
+
+    monkeypatch.setattr(saved, "copy_up", copy_up)
+    monkeypatch.setattr(
+        Path, "rename", lambda source, target: (rename if source.name == "_data" else os.rename)(source, target)
+    )
+    await save(volumes, 7)
+    assert rows(volumes) == [7]
+
+
+@pytest.mark.parametrize(("copy_ended_after", "expected"), [(0, False), (-1, True)])
+def test_the_files_of_the_image_are_no_writes(tmp_path, copy_ended_after, expected):
+    (data := tmp_path / "_data").mkdir()
+    (data / "file").write_text("1")
+    os.utime(tmp_path, ns=(0, (data / "file").stat().st_ctime_ns + copy_ended_after))
+    assert has_writes(data) == expected

@@ -1,0 +1,61 @@
+"""Moves the directory of an ended task into a named volume, and limits the number of such volumes.
+
+See docs/reference/image-volumes.md.
+"""
+
+import asyncio
+import errno
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from flota.base.files.durable_files import sync_directory
+from flota.base.files.path_checks import exists
+from flota.model.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
+from flota.rpc.errors import FlotaError
+from flota.specs.volumes.kept_names import service_of_saved
+from flota.v1.types_pb2 import Driver
+from flota.worker.runtime import mounts
+from flota.worker.volumes.filling import copy_up
+from flota.worker.volumes.store import Volumes
+
+# How many earlier volumes stay beside the latest one.
+_EARLIER = 2
+
+
+async def save(volumes: Volumes, data: Path, name: str, labels: Mapping[str, str]) -> None:
+    """Move the directory into a new volume, or complete an interrupted attempt. Raises OSError, ContainerError."""
+    await volumes.create(name, Driver(), labels)
+    target = volumes.mountpoint(name)
+    async with volumes.lock(name):
+        try:
+            await asyncio.to_thread(data.rename, target)
+        except OSError as error:
+            # The volumes have a disk of their own.
+            if error.errno != errno.EXDEV:
+                raise
+            await copy_up(data, target)
+            await asyncio.to_thread(mounts.delete, data)
+        await asyncio.to_thread(sync_directory, target.parent)
+    volumes.changed()
+    for surplus in await asyncio.to_thread(_surplus, volumes, name, labels) if SAVED_RUN_TIME in labels else ():
+        # A volume stays if a service names it.
+        with suppress(FlotaError):
+            await volumes.remove(surplus)
+
+
+def _surplus(volumes: Volumes, latest: str, labels: Mapping[str, str]) -> list[str]:
+    """Return the earlier volumes of the same service and path, except those of the tasks that ran longest.
+
+    A crash loop therefore cannot push out the files of the task before it. A volume that was ever used stays too.
+    """
+    earlier = sorted(
+        (int(volume.labels[SAVED_RUN_TIME]), volume.name)
+        for volume in volumes.all()
+        if service_of_saved(volume.name) == service_of_saved(latest)
+        and volume.labels.get(SAVED_PATH) == labels[SAVED_PATH]
+        and volume.labels.get(SAVED_RUN_TIME, "").isdecimal()
+        and volume.name != latest
+        and not exists(volumes.directory / volume.name / "users")
+    )
+    return [name for _, name in earlier[:-_EARLIER]]
