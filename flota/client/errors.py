@@ -49,6 +49,10 @@ class NotConverged(ClientError):
     """A service will not converge."""
 
 
+class NotResolved(ClientError):
+    """A registry did not say whether a service's tag has a newer image, so the service keeps its present one."""
+
+
 class NodeOnly(Refused):
     """The request needs a specific node's daemon, but the session is connected to a swarm as a whole."""
 

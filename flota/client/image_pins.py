@@ -2,7 +2,8 @@
 
 All nodes then run the same image, whenever they pull it. The local worker queries the registry, or the leader's worker
 for a remote client. An image that was built or loaded on a node resolves to its ID, by which other nodes fetch it. If
-neither works, the tag is kept, with Docker's warning if the image is from a registry.
+neither works, the tag is kept, with Docker's warning if the image is from a registry. A service that already has a
+registry's digest for that tag keeps it. That is a failure, because the tag may have moved.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from flota.client.errors import ClientError, status_of
+from flota.client.errors import ClientError, NotResolved, status_of
 
 if TYPE_CHECKING:
     from grpc.aio import AioRpcError
@@ -52,12 +53,20 @@ class _Pinned(NamedTuple):
 class _NotPinned(Exception):
     """The image could not be resolved. The message is a warning for the user."""
 
+    def __init__(self, image: str, reason: str) -> None:
+        super().__init__(f"image {image} could not be accessed on a registry{UNPINNED} ({reason})")
+        # The text for a service that keeps its digest.
+        self.cause = f"image {image} could not be accessed on a registry ({reason})"
+
 
 async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = None) -> list[str]:
     """Add the digest to the service's image, and the image's platforms to its placement. Returns warnings.
 
     `stored` is the spec before an update. Its image is kept if it has the same name and `pin_all` would keep it.
+    Raises NotResolved instead of replacing a registry's digest with its own tag, of which nodes may have older images.
     """
+    from flota.specs.image_ownership import image_key
+
     name = spec.annotations.name
     current = _Pinned("") if stored is None else _of_service(stored)
     # Drop the platforms of the previous image.
@@ -65,6 +74,9 @@ async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = 
     try:
         found = await _look_up(session, spec.task.container.image, [name])
     except _NotPinned as failure:
+        is_same_tag = image_key(_without_digest(current.image)) == image_key(spec.task.container.image)
+        if is_same_tag and await _has_registry_digest(session, current.image):
+            raise NotResolved(f"nothing was changed: {failure.cause}") from None
         return [str(failure)]
     if _would_lose_variants(current, found):
         return [_keep(spec, current, _KEEPS_VARIANTS)]
@@ -82,8 +94,8 @@ async def pin_all(
     resolve_image: str,
     ambiguous: Collection[str],
     inherits_logins: bool = False,
-) -> list[str]:
-    """Pin the images of a stack's services, and return warnings.
+) -> tuple[list[str], list[str]]:
+    """Pin the images of a stack's services. Return warnings, and the tags whose registry digests could not be renewed.
 
     `there` has the existing services. `resolve_image` is always, changed or never. `ambiguous` has the names that
     several builds share. With `inherits_logins`, a new service's image is resolved with the existing services' logins.
@@ -93,6 +105,7 @@ async def pin_all(
         if resolve_image == "always" or (resolve_image == "changed" and _unchanged_image(spec, there) is None):
             by_image.setdefault(spec.task.container.image, []).append(spec)
     turns = asyncio.Semaphore(_AT_ONCE)
+    unresolved: list[str] = []
 
     async def pin_image(image: str, users: Sequence[ServiceSpec]) -> list[str]:
         current = _current_images(image, users, there)
@@ -103,6 +116,10 @@ async def pin_all(
                 # The name cannot be resolved now, so each service keeps its digest.
                 for spec, kept in zip(users, current, strict=True):
                     _set(spec, kept)
+                for pinned in {kept.image for kept in current}:
+                    if await _has_registry_digest(session, pinned):
+                        unresolved.append(image)
+                        return [f"{failure.cause}: its services keep their present image"]
                 return [str(failure)]
             warnings = [found.warning]
             for spec, running in zip(users, current, strict=True):
@@ -110,7 +127,25 @@ async def pin_all(
             return warnings
 
     results = await asyncio.gather(*(pin_image(image, users) for image, users in by_image.items()))
-    return [warning for warnings in results for warning in warnings if warning]
+    return [warning for warnings in results for warning in warnings if warning], sorted(unresolved)
+
+
+async def _has_registry_digest(session: Session, image: str) -> bool:
+    """Whether an image has a digest, other than the ID of an image that a node has built or loaded."""
+    import grpc
+
+    from flota.v1.local_pb2 import ResolveImageRequest
+
+    if "@" not in image:
+        return False
+    try:
+        return _is_from_registry(await _resolve(session, ResolveImageRequest(reference=image)))
+    except grpc.aio.AioRpcError:
+        return True
+
+
+def _is_from_registry(found: ResolveImageResponse) -> bool:
+    return "manifest" in found.media_type or "index" in found.media_type
 
 
 def _unchanged_image(spec: ServiceSpec, there: Mapping[str, Service]) -> _Pinned | None:
@@ -236,7 +271,7 @@ async def _look_up(session: Session, image: str, services: Sequence[str]) -> _Pi
     except grpc.aio.AioRpcError as error:
         if await _was_loaded(session, name):
             return _Pinned(image)
-        raise _NotPinned(f"image {image} could not be accessed on a registry{UNPINNED} ({_reason(error)})") from None
+        raise _NotPinned(image, _reason(error)) from None
     # An architecture may have several variants, which managers do not distinguish.
     platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
     named_at = found.named_at.ToNanoseconds()
@@ -296,7 +331,7 @@ async def registry_digest(session: Session, image: str) -> str:
         found = await _resolve(session, request)
     except grpc.aio.AioRpcError as error:
         raise ClientError(_reason(error)) from None
-    if "manifest" not in found.media_type and "index" not in found.media_type:
+    if not _is_from_registry(found):
         raise ClientError(found.warning or "a node has built or loaded an image of that name")
     return found.digest
 

@@ -260,6 +260,12 @@ async def deploy(request: web.Request) -> web.StreamResponse:
         draft.warnings.insert(0, f"Nothing was deployed: {why}.")
         return await _page(request, draft)
     session = session_of(request)
-    options = Options(draft.prune, source="dashboard", plan_digest=draft.plan.digest, inherits_logins=True)
+    options = Options(
+        draft.prune,
+        source="dashboard",
+        plan_digest=draft.plan.digest,
+        inherits_logins=True,
+        accepts_present_images=True,
+    )
     start_job(request, stack.name, lambda reporter: actions.deploy(session, stack, options, reporter))
     return await done(request, f"Stack {stack.name} is being deployed", f"/stacks/{stack.name}")

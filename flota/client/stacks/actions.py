@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from flota.client import lookup, route_hosts
-from flota.client.errors import Missing, Refused
+from flota.client.errors import Missing, NotResolved, Refused
 from flota.client.findings import findings_of
 from flota.client.image_pins import keep_mounts_pinned, pin_all
 from flota.client.registry_auth import credentials_for
@@ -43,7 +43,7 @@ _ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBA
 
 async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[DeployPlan, list[str]]:
     """Return the plan for deploying `stack`, and its findings."""
-    stack, warnings = await _with_digests(session, stack, options)
+    stack, warnings, _ = await _with_digests(session, stack, options)
     warnings[:0] = _of_files(stack)
     if stack.is_too_large_for_leader:
         warnings.append("could not check the effects on data and placement: the stack is too large for the leader")
@@ -59,14 +59,17 @@ async def plan_rollback(session: Session, name: str, revision: api.StackRevision
     if not stack.is_too_large_for_leader:
         return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
     options = Options(prune=True)
-    stack, warnings = await _with_digests(session, stack, options)
+    stack, warnings, _ = await _with_digests(session, stack, options)
     return await large.plan(session, stack, options, keep_objects=True), warnings
 
 
 async def deploy(
     session: Session, stack: Stack, options: Options = _DEFAULTS, reporter: Reporter | None = None
 ) -> None:
-    """Deploy `stack`, and wait until it has converged unless detached."""
+    """Deploy `stack`, and wait until it has converged unless detached.
+
+    Raises NotResolved at the end if a service has kept its image because the registry failed.
+    """
     reporter = reporter or SessionReporter(session)
     await check_not_handed_back(session, stack.name)
     await check_applied(session, stack)
@@ -77,7 +80,7 @@ async def deploy(
         raise Refused(f"stack {stack.name} is too large for --on-failure, which needs the leader to deploy it")
     if (from_git := (await followed(session)).get(stack.name)) is not None:
         reporter.warn(deploy_warning(from_git))
-    prepare = _preparer(session, stack, options, reporter)
+    prepare = _Preparer(session, stack, options, reporter)
 
     async def call(run_options: api.RunOptions) -> str:
         request = api.ApplyStackRequest(
@@ -97,6 +100,11 @@ async def deploy(
         call,
         lambda: large.deploy(session, stack.name, prepare, options, reporter),
     )
+    if prepare.unresolved and not options.accepts_present_images:
+        raise NotResolved(
+            f"stack {stack.name} is deployed, but may not have the newest image of {', '.join(prepare.unresolved)}: "
+            "deploy again when the registry answers, or add --resolve-image changed to keep the present images"
+        )
 
 
 async def roll_back(
@@ -111,7 +119,7 @@ async def roll_back(
     options = replace(options, prune=True, resolve_image="always", source=f"rollback to {revision.revision}")
     stack = stack_of(name, revision)
     await check_external(session, stack, "is needed")
-    prepare = _preparer(session, stack, options, reporter)
+    prepare = _Preparer(session, stack, options, reporter)
 
     async def call(run_options: api.RunOptions) -> str:
         request = api.RollbackStackRequest(name=name, revision=revision.revision, options=run_options)
@@ -210,22 +218,28 @@ def _of_files(stack: Stack) -> list[Finding]:
     return [*warnings, *stack.notes] if stack.is_too_large_for_leader else warnings
 
 
-def _preparer(session: Session, stack: Stack, options: Options, reporter: Reporter) -> Callable[[], Awaitable[Stack]]:
-    """Return a function that adds digests and credentials to the stack. Call it when the deploy is ready to start."""
+@dataclass
+class _Preparer:
+    """Adds digests and credentials to the stack. Call it when the deploy is ready to start."""
 
-    async def prepare() -> Stack:
-        pinned, warnings = await _with_digests(session, stack, options)
+    session: Session
+    stack: Stack
+    options: Options
+    reporter: Reporter
+    # The tags whose digests the last call could not renew.
+    unresolved: Sequence[str] = ()
+
+    async def __call__(self) -> Stack:
+        pinned, warnings, self.unresolved = await _with_digests(self.session, self.stack, self.options)
         for warning in warnings:
-            reporter.warn_once(warning)
-        for spec in pinned.services if options.with_registry_auth else ():
-            spec.task.container.registry_auth = credentials_for(spec.task.container.image, session.warn)
+            self.reporter.warn_once(warning)
+        for spec in pinned.services if self.options.with_registry_auth else ():
+            spec.task.container.registry_auth = credentials_for(spec.task.container.image, self.session.warn)
         return pinned
 
-    return prepare
 
-
-async def _with_digests(session: Session, stack: Stack, options: Options) -> tuple[Stack, list[str]]:
-    """Return the stack with pinned images, and warnings.
+async def _with_digests(session: Session, stack: Stack, options: Options) -> tuple[Stack, list[str], list[str]]:
+    """Return the stack with pinned images, warnings, and the tags whose digests could not be renewed.
 
     The local node resolves the digests, because it knows the locally built images. In a remote session, the leader
     resolves them.
@@ -242,11 +256,11 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
         if name in existing and existing[name].spec.annotations.labels.get(IMAGE) == container.image:
             container.image = existing[name].spec.task.container.image
             warnings.append(f"service {name}: a plan builds nothing, so it does not show whether the image changes")
-    warnings += await pin_all(
+    more, unresolved = await pin_all(
         session, to_resolve, existing, options.resolve_image, stack.ambiguous_images, options.inherits_logins
     )
     keep_mounts_pinned(pinned.services, existing)
-    return pinned, warnings
+    return pinned, warnings + more, unresolved
 
 
 async def check_applied(session: Session, stack: Stack) -> None:

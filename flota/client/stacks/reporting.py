@@ -37,6 +37,8 @@ class Options:
     on_failure: str = ""
     # Whether a new service gets the stack's login for its registry. The dashboard has no login of its own to send.
     inherits_logins: bool = False
+    # Whether the deploy succeeds although a registry has failed, because a person has read that warning in the plan.
+    accepts_present_images: bool = False
 
 
 class Reporter:

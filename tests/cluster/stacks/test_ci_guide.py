@@ -87,6 +87,11 @@ def test_the_pipeline_deploys_rolls_back_and_can_be_retried(make_lab, tmp_path, 
     assert "the image of scheduled job shop_lost could not be fetched" in deployed.stderr
     wait_until(lambda: backup.id in m1.flota("image", "ls", "-q", "--no-trunc"), "the node has the job's image")
     registry.stop()
+    # The tag may have moved, so a deploy that cannot ask the registry is no success.
+    again = "flota stack deploy --detach --with-registry-auth -c jobs.yml shop"
+    deployed = on_runner(again)
+    assert (deployed.returncode, f"newest image of {registry.address}/backup:1:" in deployed.stderr) == (1, True)
+    assert on_runner(f"{again} --resolve-image changed").returncode == 0
     # The guide's steps replace the credentials, and the job runs with the new user's rights.
     steps_to_replace = GUIDE.read_text().partition("## Replace the credentials")[2].split("```")[1]
     printed = [m1.flota(*line.split()[1:]) for line in steps_to_replace.strip().splitlines()]

@@ -1,4 +1,4 @@
-"""Image tags are pinned to digests. An unreachable registry causes a warning and keeps the current image."""
+"""Image tags are pinned to digests. Without its registry, a service keeps its digest and the command fails."""
 
 import asyncio
 from pathlib import Path
@@ -147,9 +147,32 @@ def test_the_pinned_digest_is_kept_if_the_registry_is_unreachable(
     deploy(flota, file)
     before = swarm.cluster.service("shop_a").meta.version.index
     registry.clear()
-    assert WARNING in deploy(flota, file)
-    assert image_of(swarm, "shop_a") == f"web:latest@{ONE}"
+    done = flota("stack", "deploy", "-d", "-c", str(file), "shop")
+    assert (done.status, "may not have the newest image of web" in done.err) == (1, True)
+    assert "no such host" in done.err
+    assert deploy(flota, file, "--resolve-image", "changed") == ""
+    done = flota("service", "update", "-d", "--image", "web", "shop_a")
+    assert (done.status, "nothing was changed" in done.err) == (1, True)
     assert swarm.cluster.service("shop_a").meta.version.index == before
+
+    file = write(tmp_path, "services: {a: {image: web, command: new, deploy: {replicas: 0}}, b: {image: web}}")
+    assert flota("stack", "deploy", "-d", "-c", str(file), "shop").status == 1
+    assert swarm.cluster.service("shop_a").spec.task.container.args == ["new"]
+    assert {image_of(swarm, name) for name in ("shop_a", "shop_b")} == {f"web:latest@{ONE}"}
+    assert flota("service", "update", "-d", "--image", "web:2", "shop_a").status == 0, "its tasks pull another tag"
+
+
+@pytest.mark.parametrize("is_built", [True, False])
+def test_an_image_that_no_registry_has_resolved_deploys_without_one(swarm, flota, registry, tmp_path, is_built):
+    registry.clear()
+    swarm.agent.images = [Image(id=ONE, references=["web"])] * is_built
+    file = write(tmp_path, "services: {a: {image: web, deploy: {replicas: 0}}}")
+    deploy(flota, file)
+    # The nodes still have the image, but no longer under its tag.
+    swarm.agent.images = [Image(id=ONE, references=[f"web:latest@{ONE}"])] * is_built
+    assert WARNING in deploy(flota, file)
+    assert image_of(swarm, "shop_a") == (f"web:latest@{ONE}" if is_built else "web")
+    assert flota("service", "update", "-d", "--image", "web", "shop_a").status == 0
 
 
 def test_resolve_image_never_keeps_the_tags_of_new_services(
