@@ -89,7 +89,8 @@ def _summary(plan: DeployPlan) -> str:
     if not replaced:
         return text
     services = f"{len(replaced)} {'service' if len(replaced) == 1 else 'services'}"
-    return f"{text}; {_tasks(sum(step.tasks for step in replaced))} of {services} are replaced"
+    tasks = sum(step.tasks for step in replaced)
+    return f"{text}; {_tasks(tasks)} of {services} {'is' if tasks == 1 else 'are'} replaced"
 
 
 def _of_tasks(step: Step) -> str:

@@ -496,6 +496,13 @@ def test_plan_lists_the_changes_without_applying_them(
     assert deploy(flota, shop, "--format", "json").err == "flota: --format goes with --plan\n"
 
 
+def test_plan_counts_a_single_task(working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.write_text(SHOP.replace("replicas: 2", "replicas: 1"))
+    deploy(flota, shop, "-q")
+    monkeypatch.setenv("VERSION", "2")
+    assert deploy(flota, shop, "--plan").lines[0] == "Stack shop: 1 to change; 1 task of 1 service is replaced"
+
+
 def test_plan_with_prune(working: Daemon, flota: Flota, shop: Path, tmp_path: Path) -> None:
     deploy(flota, shop, "-q")
     small = write(tmp_path, SHOP.replace("  db:\n", "  db2:\n"), "small.yml")
