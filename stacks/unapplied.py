@@ -24,6 +24,8 @@ from flota.v1.stack_pb2 import StackRevision, StoredRevision
 VARIABLE, RUNTIME, SECCOMP, NETWORK, VOLUME = "variable", "runtime", "seccomp", "network", "volume"
 # Those of mistyped options are "encryption NETWORK" and "access SERVICE TARGET".
 ENCRYPTION, ACCESS = "encryption", "access"
+# "label SERVICE NAME" is about a value that the files keep secret, and a label would not.
+LABEL = "label"
 REMEDIES = {
     VARIABLE: "set each variable, or write ${NAME:-} to allow an empty value ($$ is a dollar)",
     RUNTIME: "remove runtime: to run the service without that isolation",
@@ -33,6 +35,8 @@ REMEDIES = {
     VOLUME: "correct its name, create it with `flota volume create`, or remove `external: true`",
     ENCRYPTION: "write `encrypted` (an existing network needs a new name for that), or remove the option",
     ACCESS: "write `ro` or `rw` as the mount's option",
+    LABEL: "put users into a secret (usersFile), and a header into a route's request-header or a file of middlewares; "
+    "give a value that is no secret with `flota stack follow --env`",
 }
 
 _COMMENT = re.compile(r"(?:^|\s)#.*")
@@ -142,6 +146,7 @@ def _unrecorded(state: StackState) -> Iterator[str]:
     for name, service in state.services.items():
         container = service.spec.task.container
         yield from (f"{ACCESS} {name} {mount.target}" for mount in container.mounts if not mount.read_only)
+        yield from (f"{LABEL} {name} {label}" for label in (*service.spec.annotations.labels, *container.labels))
 
 
 def _running_profile(name: str, state: StackState) -> str:

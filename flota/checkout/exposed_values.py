@@ -1,16 +1,35 @@
-"""Finds the values of `--env-secret` that interpolation has copied into a spec, where viewers can read them. Pure."""
+"""Finds the confidential values that interpolation has copied into a spec, where viewers can read them. Pure."""
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
+from flota.stacks.errors import one_line
 from flota.stacks.hidden_values import hide_values
 from flota.stacks.model import Stack
+from flota.stacks.unapplied import LABEL
 from flota.v1.stack_pb2 import StackSpec
 
 # A shorter value, such as a port or `true`, is in most specs by chance.
 _MIN_LENGTH = 6
+# The labels whose values flota hides in its own routes. Each has a replacement that viewers cannot read.
+_CREDENTIAL_LABEL = re.compile(
+    r"traefik\.http\.middlewares\.[^.]+\.((basic|digest)auth\.users|headers\.customrequestheaders\..+)", re.IGNORECASE
+)
+
+
+def exposed_credentials(stack: Stack, values: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield an entry of `Stack.unapplied` for each of Traefik's labels for credentials that has one of the values."""
+    for spec in stack.services:
+        service, labels = spec.annotations.name, (*spec.annotations.labels.items(), *spec.task.container.labels.items())
+        for label, text in labels:
+            if _CREDENTIAL_LABEL.fullmatch(label):
+                names = sorted(name for name, value in values.items() if len(value) >= _MIN_LENGTH and value in text)
+                if names:
+                    exposure = f"viewers can read the value of {names[0]} in the label {label} of service {service}"
+                    yield one_line(f"{LABEL} {service} {label}"), one_line(exposure)
 
 
 def exposed_values(stack: Stack, values: Mapping[str, str]) -> Iterator[str]:

@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 
 from flota.checkout.builds import COMMIT, build_all, supplied_builds
-from flota.checkout.exposed_values import exposed_values
+from flota.checkout.exposed_values import exposed_credentials, exposed_values
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
 from flota.checkout.reached_services import derived_from, marking, placeholders, remove_marked
@@ -262,6 +262,8 @@ def _load(
             raise ComposeError(hidden, error.file, error.line, error.key) from None
     confidential = {name: value for name, value in variables.items() if name not in request.spec.variables}
     warnings += exposed_values(stack, confidential)
+    confidential |= {name: value for name, value in project.environment.items() if isinstance(value, Confidential)}
+    stack.unapplied.update(exposed_credentials(stack, confidential))
     stack.warnings = [Finding.of(text).edited(public) for text in (*warnings, *stack.warnings)]
     stack.unapplied = {key: public(text) for key, text in stack.unapplied.items()}
     for location in stack.locations.values():

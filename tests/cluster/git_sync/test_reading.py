@@ -151,6 +151,19 @@ def test_values_round_trip_and_a_modified_file_or_wrong_key_is_refused(tmp_path:
         decrypted(data.replace(b" c:", b" k:").replace(b'"c":', b'"k":'), name, str(KEY).encode())
 
 
+@pytest.mark.parametrize("origin", [pytest.param("sops", marks=pytest.mark.needs("sops")), "secret", "flag"])
+def test_a_confidential_value_in_a_label_for_a_header_is_unapplied(read, tmp_path: Path, origin):
+    label = "traefik.http.middlewares.a.headers.customrequestheaders.Token"
+    route = "x-flota: {routes: ['a.example,request-header=Token:$A']}"
+    files = {"compose.yml": WEB % f"labels: {{{label}: $A}}, {route}"}
+    if origin == "sops":
+        files[".env"] = encrypted(tmp_path, ".env", "A=sesame\n")
+    answer = read(
+        files, secret=b"A=sesame\n" * (origin == "secret"), variables={"A": "sesame"} if origin == "flag" else {}
+    )
+    assert (answer.error, list(answer.stack.unapplied)) == ("", [f"label shop_web {label}"] * (origin != "flag"))
+
+
 def test_variables_of_the_flag_override_the_secret_which_overrides_the_repository(read):
     files = {"compose.yml": WEB % "user: '$A $B $C ${D:-default}'", ".env": "A=file\nB=file\nC=file\n"}
     answer = read(files, secret=b"A=secret\nB=secret\n", variables={"A": "flag"})

@@ -1,7 +1,11 @@
 """A value of `--env-secret` is reported where viewers can read it."""
 
-from flota.checkout.exposed_values import exposed_values
-from flota.stacks.model import Stack
+import pytest
+
+from flota.checkout.exposed_values import exposed_credentials, exposed_values
+from flota.stacks.model import Stack, StackState
+from flota.stacks.unapplied import LastRevisions, judge
+from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 
 
@@ -12,3 +16,21 @@ def test_only_a_value_in_clear_text_is_reported_and_never_quoted():
     [warning] = exposed_values(stack, {"PASSWORD": "hunter22", "TOKEN": "well-hidden", "PORT": "80"})
     assert "PASSWORD from --env-secret is in clear text in service web" in warning
     assert "hunter22" not in warning
+
+
+@pytest.mark.parametrize(
+    ("label", "text", "is_refused"),
+    [
+        ("traefik.http.middlewares.a.headers.customRequestHeaders.Authorization", "Bearer hunter22", True),
+        ("traefik.http.middlewares.a.basicauth.users", "me:hunter22", True),
+        ("traefik.http.middlewares.a.headers.customrequestheaders.X-Forwarded-Proto", "https", False),
+        ("traefik.http.routers.a.rule", "Host(`shop.example`)", False),
+    ],
+)
+def test_only_a_new_label_with_a_confidential_credential_is_refused(label, text, is_refused):
+    web = ServiceSpec(annotations={"name": "web", "labels": {label: text}})
+    stack = Stack("shop", [web])
+    stack.unapplied.update(exposed_credentials(stack, {"TOKEN": "hunter22", "DOMAIN": "shop.example"}))
+    refusal = judge(stack, StackState(), LastRevisions([])).refusal
+    assert ("value of TOKEN" in refusal, "hunter22" in refusal, bool(refusal)) == (is_refused, False, is_refused)
+    assert not judge(stack, StackState(services={"web": Service(spec=web)}), LastRevisions([])).refusal
