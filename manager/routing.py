@@ -12,12 +12,11 @@ new connection, because a leader refuses the old certificate after a root rotati
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from weakref import WeakSet
 
 import grpc.aio
 
-from flota.base.background import TaskGroup
+from flota.base.background import TaskGroup, wait_at_most
 from flota.manager.raft.node import RaftNode
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
@@ -145,9 +144,7 @@ class LeaderRouter:
         limit = time.monotonic() + _MAX_GRACE + (self._raft.quorum.allowance if self._raft is not None else 0.0)
         expected = not self._is_unreachable(address, _IDLE_TIMEOUT)
         while expected and not self._calls_abandoned.is_set():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_GRACE):
-                    await self._calls_abandoned.wait()
+            await wait_at_most(_GRACE, self._calls_abandoned.wait())
             expected = time.monotonic() <= limit and not self._is_unreachable(address)
         await channel.close()
 

@@ -14,6 +14,7 @@ task was essential.
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, ParamSpec, TypeVar
 
@@ -127,6 +128,13 @@ async def cancel(*tasks: "asyncio.Future[Any] | None") -> None:
     for task in given:
         task.cancel()
     await asyncio.gather(*given, return_exceptions=True)
+
+
+async def wait_at_most(seconds: float | None, work: Awaitable[object]) -> None:
+    """Await `work`, but cancel it and return after `seconds`. None is no limit."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await work
 
 
 async def until_any_set(*events: asyncio.Event, limit: float | None = None) -> None:

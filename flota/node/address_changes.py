@@ -11,10 +11,10 @@ import ipaddress
 import socket
 import struct
 import time
-from contextlib import suppress
 
 import structlog
 
+from flota.base.background import wait_at_most
 from flota.model.command_lines import shell_words
 from flota.model.networks.node_addresses import ORIGINAL_WITHIN
 from flota.model.networks.node_reach import is_hidden
@@ -56,9 +56,7 @@ class AddressWatch:
                 self._changed.set()
                 while True:
                     pause = _WHILE_MISSING if self._is_missing else _AFTER_MOVE if self._move() else _OTHERWISE
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(pause):
-                            await self._changed.wait()
+                    await wait_at_most(pause, self._changed.wait())
                     await asyncio.sleep(_SETTLE)
                     self._changed.clear()
                     await self._poll()

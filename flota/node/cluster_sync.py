@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from flota.base import conditions
-from flota.base.background import TaskGroup
+from flota.base.background import TaskGroup, wait_at_most
 from flota.base.backoff import Backoff
 from flota.base.conditions import PERSISTENCE, RETRY_TTL, Code
 from flota.manager.ca.certificates import BACKDATE
@@ -157,9 +157,7 @@ class ClusterSync:
     async def _renew(self) -> None:
         backoff = Backoff(_FIRST_RETRY, _MAX_RETRY, jitter=0.5, rng=self._random)
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._seconds_left()):
-                    await self._changed.wait()
+            await wait_at_most(self._seconds_left(), self._changed.wait())
             self._changed.clear()
             if await self._renew_if_due():
                 conditions.clear(Code.CERTIFICATE_NOT_RENEWED, _RENEWAL)

@@ -6,7 +6,6 @@ restarted process has the current one.
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import grpc.aio
@@ -15,7 +14,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from flota.base import conditions
-from flota.base.background import to_the_end
+from flota.base.background import to_the_end, wait_at_most
 from flota.base.backoff import Backoff
 from flota.base.conditions import Code
 from flota.node.process import HUNG, ChildFailed, ChildProcess, Launch, execute, write_pid_file
@@ -134,9 +133,7 @@ class Child:
 
     async def channel_within(self, limit: float) -> grpc.aio.Channel:
         """Return the channel, waiting at most `limit` seconds for a start in progress. Raises Unavailable."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(limit):
-                await self.until_tried()
+        await wait_at_most(limit, self.until_tried())
         return self.channel
 
     async def until_tried(self) -> None:

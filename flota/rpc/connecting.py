@@ -11,6 +11,7 @@ from contextlib import suppress
 import grpc
 import grpc.aio
 
+from flota.base.background import wait_at_most
 from flota.base.deadlines import NEAR_CONNECT_TIMEOUT
 from flota.base.traffic.tcp_connections import measure_connections_to
 from flota.rpc.hung_peers import failing_if_hung, is_near
@@ -28,9 +29,7 @@ async def connects(channel: grpc.aio.Channel) -> bool:
 async def becomes_ready(channel: grpc.aio.Channel, addresses: Sequence[str], seconds: float) -> bool:
     """Return whether the channel connects. Failed attempts are repeated for `seconds`, and a slow one may finish."""
     async with failing_if_hung(channel, addresses):
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await channel.channel_ready()
+        await wait_at_most(seconds, channel.channel_ready())
         return await connects(channel)
 
 

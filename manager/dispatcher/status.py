@@ -10,9 +10,9 @@ import asyncio
 import copy
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
+from flota.base.background import wait_at_most
 from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.confirmations import is_asked, note_answer
 from flota.manager.dispatcher.metrics import COMMIT, START, UPDATES
@@ -107,9 +107,7 @@ class StatusWriter:
                 if (pause := began + self._gap(last) - loop.time()) > 0:
                     # Wake early for new reports, which may shorten the delay.
                     self._wake.clear()
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(pause):
-                            await self._wake.wait()
+                    await wait_at_most(pause, self._wake.wait())
                     continue
                 began = loop.time()
                 items = self._take()

@@ -10,11 +10,12 @@ its stream proves.
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from flota.base.background import wait_at_most
 from flota.base.deadlines import CONNECT_ROUND_TRIPS
 from flota.base.pipe import Pipe
 from flota.manager.store import Store
@@ -125,9 +126,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
             await listener.put(NodeCall(id=call.id, method=method))
             feeding = asyncio.create_task(call.feed(requests), name=f"requests of {method}")
             limit = self._limit + self.transit_time(node_id)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(limit):
-                    await call.begun.wait()
+            await wait_at_most(limit, call.begun.wait())
             if not call.begun.is_set():
                 raise Unavailable(f"node {self._name_of(node_id)} does not answer (for {limit:g} s)")
             async for response in call.responses:

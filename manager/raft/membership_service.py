@@ -6,13 +6,12 @@ that member must answer a heartbeat. A machine that has just lost power still ha
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from random import SystemRandom
 from typing import Any
 
 import structlog
 
-from flota.base.background import cancel
+from flota.base.background import cancel, wait_at_most
 from flota.base.timer_alignment import aligned
 from flota.manager.raft import membership
 from flota.manager.raft.core import Raft, Role
@@ -84,9 +83,7 @@ class GroupChanges:
             else:
                 known = self._known(self._raft.id)
                 has_moved = known is not None and known.address != self._member.address
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(aligned(_SLOW_POLL_INTERVAL) if has_moved else None):
-                        await self._joined.wait()
+                await wait_at_most(aligned(_SLOW_POLL_INTERVAL) if has_moved else None, self._joined.wait())
                 self._joined.clear()
             try:
                 if self._is_leader():
@@ -111,9 +108,7 @@ class GroupChanges:
     async def _wait_for_message(self, limit: float) -> None:
         """Wait up to `limit` seconds for a message from any member."""
         heard = self._heard = self._heard or asyncio.Event()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(limit):
-                await heard.wait()
+        await wait_at_most(limit, heard.wait())
 
     async def _change(self, kind: ConfChange.Type.ValueType, member: Member) -> ConfState:
         change = ConfChange(changes=[ConfChange.Change(type=kind, member=member)])

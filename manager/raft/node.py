@@ -22,7 +22,7 @@ from typing import TypeVar
 import structlog
 
 from flota.base import deadlines
-from flota.base.background import TaskGroup, essential
+from flota.base.background import TaskGroup, essential, wait_at_most
 from flota.manager.raft import bootstrap, core, membership
 from flota.manager.raft.core import Config, Raft, Ready, Role
 from flota.manager.raft.history import HistoryWatch
@@ -393,9 +393,7 @@ class RaftNode:
             pause = self.quorum.next_check_in(began)
             if (found := poll()) is not None:
                 return found
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._changed.wait()
+            await wait_at_most(pause, self._changed.wait())
         raise Stopping("this manager is stopping")
 
     async def wait_until_voter(self) -> None:

@@ -7,11 +7,11 @@ import asyncio
 import copy
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import suppress
 from typing import Any, Protocol
 
 import grpc
 
+from flota.base.background import wait_at_most
 from flota.manager.raft import membership
 from flota.manager.raft.core import Raft, sender_of
 from flota.manager.raft.history import HistoryWatch
@@ -108,9 +108,7 @@ class TransportServicer(RaftTransportServicer):
 
     async def _wait_for_start(self) -> Receiver | None:
         """Wait briefly for the local member to start: a leader connects as soon as it learns of a joining manager."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_START_TIMEOUT):
-                await self._begun.wait()
+        await wait_at_most(_START_TIMEOUT, self._begun.wait())
         return self.receiver
 
     async def Stream(self, request_iterator: Any, context: Any) -> AsyncIterator[RaftStreamReply]:

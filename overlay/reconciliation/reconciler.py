@@ -13,9 +13,10 @@ This module decides neither the desired state (desired/node_state.py) nor which 
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Set
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache
 
+from flota.base.background import wait_at_most
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.errors import OverlayError
 from flota.overlay.ingress.loader import Publisher
@@ -101,9 +102,7 @@ class Reconciler:
             return
         if self._wanted.note_lookup(task_id, name, addresses):
             self.touch(attachment.network_id for attachment in task.networks)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_LOOKUP_TIMEOUT):
-                await self.in_force()
+        await wait_at_most(_LOOKUP_TIMEOUT, self.in_force())
 
     async def withdrawn(self) -> None:
         """Wait until the kernel no longer sends connections to the tasks withdrawn so far.

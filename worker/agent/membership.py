@@ -21,7 +21,7 @@ from typing import Any, Protocol
 import structlog
 
 from flota.base import conditions
-from flota.base.background import cancel, reason
+from flota.base.background import cancel, reason, wait_at_most
 from flota.base.conditions import Code
 from flota.base.deadlines import ANNOUNCE_TIMEOUT, MAX_ANNOUNCE_TIMEOUT, MAX_SEARCH_DELAY
 from flota.base.notifier import Notifier
@@ -200,9 +200,7 @@ class Membership:
             except Exception as defect:  # noqa: BLE001 - the worker must stay alive to receive new assignments
                 _log.exception("the session failed with an internal error", manager=self._address)
                 wait = self._after(self._address, Internal(f"{type(defect).__name__}: {defect}"))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait):
-                    await self._left.wait()
+            await wait_at_most(wait, self._left.wait())
 
     async def leave(self) -> None:
         """End the session, if one is open, and stop reconnecting."""

@@ -8,7 +8,7 @@ error ends only its call, never the session on the same channel.
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 import grpc.aio
@@ -18,7 +18,7 @@ from google.protobuf.descriptor_pool import Default
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from flota.base.background import TaskGroup, cancel
+from flota.base.background import TaskGroup, cancel, wait_at_most
 from flota.base.backoff import Backoff
 from flota.base.pipe import Pipe
 from flota.rpc.auth.callers import Caller, set_caller
@@ -70,9 +70,7 @@ class ReverseCalls:
                 except grpc.aio.AioRpcError as error:
                     # Calls in progress are unaffected, because each has its own stream.
                     _log.debug("waiting for calls failed, retrying", reason=str(error))
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(backoff.next_delay()):
-                        await retired.wait()
+                await wait_at_most(backoff.next_delay(), retired.wait())
 
     async def _answer(self, call: NodeCall, stub: "NodeCallsAsyncStub") -> None:
         stream: Any = stub.Answer()

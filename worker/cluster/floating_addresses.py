@@ -15,7 +15,7 @@ import grpc.aio
 import structlog
 
 from flota.base import conditions
-from flota.base.background import TaskGroup
+from flota.base.background import TaskGroup, wait_at_most
 from flota.base.conditions import Code
 from flota.base.deadlines import CONNECT_ROUND_TRIPS
 from flota.model.networks.floating_addresses import LEASE, PERIOD
@@ -156,9 +156,7 @@ class AddressHolder:
             now, ends = _now(), self._leases.ends_at()
             if ends is not None and now < ends:
                 pause = min(pause, ends - now)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._wakeup.wait()
+            await wait_at_most(pause, self._wakeup.wait())
 
     def _released(self) -> list[FloatingAddress]:
         """Return the withdrawn addresses that have been removed from the kernel."""

@@ -9,13 +9,13 @@ import math
 import os
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import structlog
 
 from flota.base import conditions
+from flota.base.background import wait_at_most
 from flota.base.conditions import Code
 from flota.rpc.errors import FlotaError
 from flota.specs.syntax.units import format_size
@@ -179,9 +179,7 @@ class DiskGuard:
         share = space.share_of(by_id[task_id])
         reason = f"evicted: the node's disk was nearly full, and the task's writable layer took {share}"
         _log.warning("evicting a task", task=task_id, reason=reason)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_EVICT_TIMEOUT):
-                await self._tasks.evict(task_id, reason)
+        await wait_at_most(_EVICT_TIMEOUT, self._tasks.evict(task_id, reason))
         return True
 
     async def _victim(self, layers: Iterable[DiskItem]) -> str | None:

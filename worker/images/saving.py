@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from flota.base.background import wait_at_most
 from flota.model.image_references import ImageReference
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.images import tar_split
@@ -184,8 +185,6 @@ async def parts(run: Callable[[Write], None], threads: Executor) -> AsyncGenerat
     finally:
         gone.set()
         while not running.done():
-            with suppress(TimeoutError):
-                async with asyncio.timeout(0.05):
-                    await queue.get()
+            await wait_at_most(0.05, queue.get())
         # Mark the exception as retrieved, so that asyncio does not log it. It was raised above, or the reader is gone.
         running.exception()

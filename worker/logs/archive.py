@@ -21,7 +21,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.base.background import to_the_end
+from flota.base.background import to_the_end, wait_at_most
 from flota.base.files import small_files
 from flota.base.files.format_versions import Unreadable, json_text, read_json, to_dataclass
 from flota.base.wall_time import wall_time_ns
@@ -106,9 +106,7 @@ class Archive:
             self._changed.clear()
             await self.trim()
             await asyncio.sleep(_MIN_INTERVAL)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_EXPIRY_INTERVAL if self._logs else None):
-                    await self._changed.wait()
+            await wait_at_most(_EXPIRY_INTERVAL if self._logs else None, self._changed.wait())
 
     async def trim(self) -> None:
         """Delete the logs that exceed the limits. Raises OSError."""

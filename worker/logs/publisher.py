@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import grpc.aio
 import structlog
 
-from flota.base.background import TaskGroup, cancel
+from flota.base.background import TaskGroup, cancel, wait_at_most
 from flota.base.backoff import Backoff
 from flota.base.wall_time import wall_time_ns
 from flota.rpc.connecting import connects
@@ -96,9 +96,7 @@ class LogPublisher:
                 listening = group.create_task(self._listen(channel, serving, backoff), name="logs: subscriptions")
                 await serving.is_over.wait()
                 listening.cancel()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(backoff.next_delay()):
-                    await retired.wait()
+            await wait_at_most(backoff.next_delay(), retired.wait())
 
     async def _listen(self, channel: grpc.aio.Channel, serving: "_Serving", backoff: Backoff) -> None:
         call = LogBrokerStub(channel).ListenSubscriptions(ListenSubscriptionsRequest())
@@ -268,9 +266,7 @@ class _Subscription:
     async def _until_changed(self) -> None:
         """Wait until a task or log has changed, or a preview may be due."""
         pending = [reader for reader in self._readers.values() if reader.pending_previews()]
-        with suppress(TimeoutError):
-            async with asyncio.timeout(PREVIEW_PERIOD if pending else None):
-                await self.tasks_changed.wait()
+        await wait_at_most(PREVIEW_PERIOD if pending else None, self.tasks_changed.wait())
         for reader in pending:
             reader.changed.set()
 

@@ -20,7 +20,7 @@ import structlog
 from asyncinotify import Mask
 
 from flota.base import conditions
-from flota.base.background import cancel, lasting
+from flota.base.background import cancel, lasting, wait_at_most
 from flota.base.conditions import RETRY_TTL, Code
 from flota.base.files import small_files
 from flota.base.files.format_versions import json_text, read_json, to_dataclass
@@ -155,11 +155,7 @@ class Rotation:
 
     async def _run(self) -> None:
         while True:
-            try:
-                async with asyncio.timeout(aligned(_PERIOD) if self._polled() else None):
-                    await self._woken.wait()
-            except TimeoutError:
-                pass
+            await wait_at_most(aligned(_PERIOD) if self._polled() else None, self._woken.wait())
             self._woken.clear()
             due, waiting = {*self._due}, self._polled()
             self._due.clear()

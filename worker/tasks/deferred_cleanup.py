@@ -5,7 +5,9 @@ Replacement tasks wait for a task's address and slot, so stopping has priority. 
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+
+from flota.base.background import wait_at_most
 
 # Most seconds by which the deletion of a task's files is deferred.
 LONGEST = 1.0
@@ -35,6 +37,4 @@ class Endings:
         """Wait until no task is stopping, for at most LONGEST."""
         if not self._count:
             return
-        with suppress(TimeoutError):
-            async with asyncio.timeout(LONGEST):
-                await self._none.wait()
+        await wait_at_most(LONGEST, self._none.wait())

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
-from flota.base.background import cancel
+from flota.base.background import cancel, wait_at_most
 from flota.model.volumes.kept_files import NAMED
 from flota.specs.volumes.image_volumes import mount_at
 from flota.v1.objects_pb2 import Task
@@ -51,9 +51,7 @@ class KeptVolumes:
     async def check_at_end(self) -> None:
         """Notice what the program has written last."""
         if self._status.current.container.kept_volumes:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_LAST_CHECK_TIMEOUT):
-                    await self._check_again()
+            await wait_at_most(_LAST_CHECK_TIMEOUT, self._check_again())
 
     def _predates_them(self, prepared: PreparedTask) -> bool:
         has_volumes = bool(prepared.unmounted_volumes or prepared.hidden_volumes)

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 import grpc.aio
 import structlog
 
-from flota.base.background import TaskGroup, cancel
+from flota.base.background import TaskGroup, cancel, wait_at_most
 from flota.base.deadlines import CONNECT_ROUND_TRIPS, CONNECT_TIMEOUT, LEASE_MAJORITY_TIMEOUT, MAX_DELAY
 from flota.rpc.auth.identity import Identity
 from flota.rpc.calls import reply
@@ -100,9 +100,7 @@ class Leases:
         while True:
             self._changed.clear()
             pause = await self._renew(ask, round_trip()) if self._leases else None
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._changed.wait()
+            await wait_at_most(pause, self._changed.wait())
 
     async def _renew(self, ask: Ask, round_trip: float) -> float:
         """Renew all leases once, and return the seconds until the next renewal."""

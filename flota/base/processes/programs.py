@@ -18,7 +18,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
 from typing import IO, Any
 
-from flota.base.background import cancel, to_the_end
+from flota.base.background import cancel, to_the_end, wait_at_most
 from flota.base.processes import priority
 from flota.base.processes.blocking_programs import Result
 from flota.base.processes.memory_budgets import PROGRAMS, Budget, within
@@ -221,9 +221,7 @@ class Child:
                 pipe.close()
 
     async def _wait_at_most(self, seconds: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self.wait()
+        await wait_at_most(seconds, self.wait())
 
 
 @asynccontextmanager

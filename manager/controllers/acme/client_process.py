@@ -10,6 +10,7 @@ from typing import Any
 import structlog
 
 from flota.base import http_requests
+from flota.base.background import wait_at_most
 from flota.base.processes import programs
 from flota.manager.certificates import dns_command
 from flota.manager.certificates.settings import Settings
@@ -177,9 +178,7 @@ async def _until_answered(store: Store, host: str, path: str, answer: str) -> No
             response = await _ask(address, host, path)
         del unreachable[address]
 
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_SPREAD):
-            await asyncio.gather(*map(watch, list(unreachable)))
+    await wait_at_most(_SPREAD, asyncio.gather(*map(watch, list(unreachable))))
     if unreachable:
         _log.warning("nodes do not answer the ACME server's question yet", nodes=sorted(unreachable.values()))
 

@@ -5,13 +5,13 @@ Only whether the line is slow has to persist. A new leader restarts the passes, 
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from random import Random
 from typing import Any
 
 import structlog
 
-from flota.base.background import cancel
+from flota.base.background import cancel, wait_at_most
 from flota.manager.clock import Clock
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Store, StoreError, Transaction
@@ -336,9 +336,7 @@ class Runner:
                 if step.questions:
                     await self._write(lambda tx: writes.ask_nodes(tx, step.questions, self._clock.now()))
                 await asyncio.sleep(_MIN_DECISION_INTERVAL)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(None if step.until is None else step.until - self._clock.now()):
-                        await waiter.wait()
+                await wait_at_most(None if step.until is None else step.until - self._clock.now(), waiter.wait())
             return step
         finally:
             self._waiters.discard(waiter)

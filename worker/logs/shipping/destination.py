@@ -5,12 +5,12 @@ While the collector is unreachable nothing is read: one batch waits in memory, a
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from itertools import count
 from typing import Protocol
 
 import structlog
 
+from flota.base.background import wait_at_most
 from flota.base.backoff import Backoff
 from flota.base.fairness import round_robin
 from flota.base.files import file_versions
@@ -171,9 +171,7 @@ class Destination:
         return lines
 
     async def _pause(self, seconds: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._stopping.wait()
+        await wait_at_most(seconds, self._stopping.wait())
 
     async def _deliver(self, batch: Batch) -> bool:
         """Retry until each line is delivered or refused. Returns False if `finish` was called during an outage."""

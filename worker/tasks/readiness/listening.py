@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, suppress
 
 import structlog
 
+from flota.base.background import wait_at_most
 from flota.base.message_cache import MessageCache
 from flota.base.timer_alignment import aligned
 from flota.model.networks.listening_ports import (
@@ -280,9 +281,7 @@ class PortMonitor:
         has_targets = bool(self._exposed.value(self._task()))
         age = pause = _SERVER_PAUSE if has_targets and not self.ports else _FIRST_POLL
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._has_new_ports.wait()
+            await wait_at_most(pause, self._has_new_ports.wait())
             self._has_new_ports.clear()
             before = self._findings()
             await self._explain_missing_ports(await self._poll())
