@@ -13,7 +13,7 @@ from typing import Any
 import structlog
 from google.protobuf import json_format
 
-from flota.base.background import essential, lasting, reason
+from flota.base.background import cancel, essential, lasting, reason
 from flota.base.logging import configure
 from flota.base.processes import child, memory_budgets, priority
 from flota.base.processes.own_memory import disable_core_dumps, shorten_garbage_collection
@@ -99,9 +99,7 @@ async def _done_before(stopping: asyncio.Event, work: Coroutine[Any, Any, None])
             working.result()
         return working.done()
     finally:
-        working.cancel()
-        waiting.cancel()
-        await asyncio.gather(working, waiting, return_exceptions=True)
+        await cancel(working, waiting)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.base.background import cancel
 from flota.manager.control.base import ControlBase
 from flota.manager.control.event_summaries import EVENT_KINDS, summarize
 from flota.manager.control.watch import EventBuffer, Selection
@@ -68,8 +69,7 @@ class Events(ControlBase):
                         yield summary
             finally:
                 self._streams.discard(buffer)
-                pump.cancel()
-                await asyncio.gather(pump, return_exceptions=True)
+                await cancel(pump)
 
 
 def _within(at: Timestamp, since: int | None, until: int | None) -> bool:

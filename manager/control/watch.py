@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain
 from typing import Any
 
+from flota.base.background import cancel
 from flota.manager.control.base import ControlBase
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.manager.store.schema import KINDS, StoreObject, wrap_into
@@ -141,8 +142,7 @@ class Watch(ControlBase):
                         yield message
             finally:
                 self._streams.discard(buffer)
-                pump.cancel()
-                await asyncio.gather(pump, return_exceptions=True)
+                await cancel(pump)
 
     async def run(self) -> None:
         """Run until cancelled by the loss of leadership, then close the open streams with Unavailable."""

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from google.protobuf.duration_pb2 import Duration
 
+from flota.base.background import cancel
 from flota.manager.clock import timestamp
 from flota.rpc.errors import FlotaError, InvalidArgument, status_of
 from flota.v1.dispatcher_pb2 import (
@@ -59,9 +60,7 @@ class ReportStream:
             reading.result()
         finally:
             running = [reading, *self._updating]
-            for task in running:
-                task.cancel()
-            await asyncio.gather(*running, return_exceptions=True)
+            await cancel(*running)
 
     async def _read(self, reports: AsyncIterator[WorkerReport]) -> None:
         async for report in reports:

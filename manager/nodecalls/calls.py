@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-from flota.base.background import wait_at_most
+from flota.base.background import cancel, wait_at_most
 from flota.base.deadlines import CONNECT_ROUND_TRIPS
 from flota.base.pipe import Pipe
 from flota.manager.store import Store
@@ -135,8 +135,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
             del self._calls[call.id]
             call.close()
             if feeding is not None:
-                feeding.cancel()
-                await asyncio.gather(feeding, return_exceptions=True)
+                await cancel(feeding)
 
     async def ask(self, node_id: str, method: str, request: Message, kind: type[M]) -> M:
         """Call a method with one request and one answer. Raises what `call` raises."""
@@ -223,8 +222,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
                     yield question
             await call.responses.wait_closed()
         finally:
-            taking.cancel()
-            await asyncio.gather(taking, return_exceptions=True)
+            await cancel(taking)
 
 
 async def only(message: Message) -> AsyncIterator[bytes]:

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, suppress
 
+from flota.base.background import cancel
 from flota.base.pipe import Pipe
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store, WatchClosed
@@ -47,9 +48,7 @@ class Rounds:
         finally:
             self._out.close()
             running = [asking, *self._asked.values()]
-            for one in running:
-                one.cancel()
-            await asyncio.gather(*running, return_exceptions=True)
+            await cancel(*running)
 
     async def _ask_all(self) -> None:
         for node_id in self._node_ids():

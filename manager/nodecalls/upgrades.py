@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Any
 
+from flota.base.background import cancel
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
 from flota.rpc.errors import FailedPrecondition, FlotaError, Internal, InvalidArgument
@@ -47,9 +48,7 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
             for answer in asyncio.as_completed(asking):
                 yield await answer
         finally:
-            for one in asking:
-                one.cancel()
-            await asyncio.gather(*asking, return_exceptions=True)
+            await cancel(*asking)
 
     async def _ask(self, node_id: str, offers: bool, slots: asyncio.Semaphore) -> NodeRelease:
         try:

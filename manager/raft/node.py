@@ -22,7 +22,7 @@ from typing import TypeVar
 import structlog
 
 from flota.base import deadlines
-from flota.base.background import TaskGroup, essential, wait_at_most
+from flota.base.background import TaskGroup, cancel, essential, wait_at_most
 from flota.manager.raft import bootstrap, core, membership
 from flota.manager.raft.core import Config, Raft, Ready, Role
 from flota.manager.raft.history import HistoryWatch
@@ -227,8 +227,7 @@ class RaftNode:
         self._sender.close()
         self.transport.detach()
         if self._main is not None:
-            self._main.cancel()
-            await asyncio.gather(self._main, return_exceptions=True)
+            await cancel(self._main)
         self._proposals.fail(Stopping("this manager is stopping"))
         for thread in (self._disk.thread, *self._snapshots.threads):
             await asyncio.to_thread(thread.shutdown)

@@ -91,8 +91,7 @@ class ReverseCalls:
         finally:
             self._open -= 1
             stream.cancel()
-            reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
+            await cancel(reading)
 
     async def _served(
         self, path: str, stream: Any, questions: Pipe[bytes], reading: "asyncio.Task[None]"

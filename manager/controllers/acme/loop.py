@@ -14,6 +14,7 @@ from typing import Any
 
 import structlog
 
+from flota.base.background import cancel
 from flota.manager.ca.certificates import EARLIEST
 from flota.manager.certificates.certificate_info import Facts, read
 from flota.manager.certificates.internal_ca import Authority
@@ -249,9 +250,7 @@ class CertificateLoop:
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel(*tasks)
         for task in done:
             task.result()
 

@@ -14,6 +14,7 @@ from itertools import takewhile
 
 import structlog
 
+from flota.base.background import cancel
 from flota.manager.access.audit import supplied_by
 from flota.manager.access.owners import caller_of
 from flota.manager.access.permissions import check_stack
@@ -262,9 +263,7 @@ class Runner:
                 raise _Redirected
             waiting.result()
         finally:
-            for task in both:
-                task.cancel()
-            await asyncio.gather(*both, return_exceptions=True)
+            await cancel(*both)
 
     def _ids_of(self, names: Iterable[str]) -> dict[str, str]:
         """The ids of services, by name. Raises Failure."""

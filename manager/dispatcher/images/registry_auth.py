@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import structlog
 
+from flota.base.background import cancel
 from flota.base.processes import programs
 from flota.model.image_references import ImageReference
 from flota.model.registry_logins import encoded, key_of, login_of_helper, registry_host
@@ -50,9 +51,7 @@ class Helpers:
     async def close(self) -> None:
         """Cancel the helpers that are still running."""
         tasks = [task for _, task in self._answers.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel(*tasks)
         self._answers.clear()
 
 
