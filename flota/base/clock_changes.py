@@ -7,7 +7,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-_libc = ctypes.CDLL(None, use_errno=True)
+from flota.base.system_calls import checked, libc
+
 _ABSOLUTE, _CANCEL_ON_SET = 1, 2
 # struct itimerspec with no interval, and the latest expiry that every architecture can express.
 _NEVER = (ctypes.c_long * 4)(0, 0, 2**31 - 1 if ctypes.sizeof(ctypes.c_long) == 4 else 2**33, 0)
@@ -16,7 +17,7 @@ _NEVER = (ctypes.c_long * 4)(0, 0, 2**31 - 1 if ctypes.sizeof(ctypes.c_long) == 
 async def on_clock_change(changed: Callable[[], None]) -> None:
     """Call `changed` at once, and after each change. Runs until cancelled. Raises OSError."""
     loop = asyncio.get_running_loop()
-    timer = _checked(_libc.timerfd_create(time.CLOCK_REALTIME, os.O_NONBLOCK | os.O_CLOEXEC))
+    timer = checked(libc.timerfd_create(time.CLOCK_REALTIME, os.O_NONBLOCK | os.O_CLOEXEC))
 
     def read() -> None:
         # The read fails with ECANCELED, and the timer then reports the next change too.
@@ -25,16 +26,10 @@ async def on_clock_change(changed: Callable[[], None]) -> None:
         changed()
 
     try:
-        _checked(_libc.timerfd_settime(timer, _ABSOLUTE | _CANCEL_ON_SET, _NEVER, None))
+        checked(libc.timerfd_settime(timer, _ABSOLUTE | _CANCEL_ON_SET, _NEVER, None))
         loop.add_reader(timer, read)
         changed()
         await loop.create_future()
     finally:
         loop.remove_reader(timer)
         os.close(timer)
-
-
-def _checked(result: int) -> int:
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result

@@ -5,7 +5,6 @@ Entering a namespace affects only the calling *thread*, so call these functions 
 the event loop's thread.
 """
 
-import ctypes
 import os
 import subprocess
 import time
@@ -13,6 +12,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import ip_interface
 from pathlib import Path
+
+from flota.base.system_calls import checked, libc
 
 # The path of the containers' user namespace, if any, relative to the run directory (worker/runtime/user_namespace.py).
 USERS = Path("users/namespace")
@@ -28,14 +29,6 @@ _ROUTES = Path("/proc/thread-self/net/route")
 _ADDRESSES_IPV6 = Path("/proc/thread-self/net/if_inet6")
 _ROUTES_IPV6 = Path("/proc/thread-self/net/ipv6_route")
 
-_libc = ctypes.CDLL(None, use_errno=True)
-
-
-def _check(result: int, what: str) -> None:
-    if result != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"{what}: {os.strerror(number)}")
-
 
 def current() -> int:
     """A new file descriptor of the calling thread's network namespace."""
@@ -44,7 +37,7 @@ def current() -> int:
 
 def enter(descriptor: int) -> None:
     """Move the calling thread into the namespace behind `descriptor`."""
-    _check(_libc.setns(descriptor, _CLONE_NEWNET), "setns")
+    checked(libc.setns(descriptor, _CLONE_NEWNET), "setns")
 
 
 @contextmanager
@@ -64,7 +57,7 @@ def entered(namespace: Path, home: int) -> Iterator[None]:
 @contextmanager
 def unnamed(home: int) -> Iterator[None]:
     """Enter a new namespace for the block, then return to `home`. It is destroyed unless still referenced."""
-    _check(_libc.unshare(_CLONE_NEWNET), "unshare")
+    checked(libc.unshare(_CLONE_NEWNET), "unshare")
     try:
         yield
     finally:
@@ -84,11 +77,11 @@ def created(path: Path, home: int, users: Path | None = None, made: int | None =
         if made is not None:
             enter(made)
         elif users is None or not users.exists():
-            _check(_libc.unshare(_CLONE_NEWNET), "unshare")
+            checked(libc.unshare(_CLONE_NEWNET), "unshare")
         else:
             _enter_new(users)
         try:
-            _check(_libc.mount(b"/proc/thread-self/ns/net", os.fsencode(path), None, _MS_BIND, None), f"mount {path}")
+            checked(libc.mount(b"/proc/thread-self/ns/net", os.fsencode(path), None, _MS_BIND, None), f"mount {path}")
             yield
         finally:
             enter(home)
@@ -119,7 +112,7 @@ def forget(path: Path) -> None:
     """Remove a namespace's bind mount, if it exists. The namespace is destroyed with its last reference."""
     if not path.exists():
         return
-    while _libc.umount2(os.fsencode(path), _MNT_DETACH) == 0:
+    while libc.umount2(os.fsencode(path), _MNT_DETACH) == 0:
         pass
     path.unlink(missing_ok=True)
 

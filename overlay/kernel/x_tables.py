@@ -5,11 +5,12 @@ only be replaced as a whole, so one that has other programs' rules is left alone
 """
 
 import ctypes
-import os
 import socket
 import struct
 from pathlib import Path
 from typing import NamedTuple
+
+from flota.base.system_calls import checked, libc
 
 _TABLE = b"nat"
 _SET_REPLACE, _GET_INFO, _GET_ENTRIES = 64, 64, 65  # IPT_SO_…
@@ -23,8 +24,6 @@ _HOOKS, _POLICIES = 0b11011, (0, 1, 0, 2, 3)
 _ACCEPT, _RETURN = -2, -5
 # struct xt_conntrack_mtinfo3, with the flag XT_CONNTRACK_STATE and the state's bit.
 _ESTABLISHED = struct.pack("146xH2xH16x", 1, 2)
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class _Version(NamedTuple):
@@ -72,8 +71,7 @@ def _replace(version: _Version, old_chain: str, new_chain: str) -> None:
 def _get(kernel: socket.socket, version: _Version, option: int, request: bytes) -> bytes:
     """Call getsockopt(2) with input, which Python's method cannot pass."""
     buffer, size = ctypes.create_string_buffer(request, len(request)), ctypes.c_uint(len(request))
-    if _libc.getsockopt(kernel.fileno(), version.level, option, buffer, ctypes.byref(size)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    checked(libc.getsockopt(kernel.fileno(), version.level, option, buffer, ctypes.byref(size)))
     return buffer.raw
 
 

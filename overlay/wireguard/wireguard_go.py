@@ -12,11 +12,12 @@ in which it was mounted. So the calling thread mounts sysfs without a mount poin
 Blocking: call it on the overlay's kernel thread.
 """
 
-import ctypes
 import os
 import socket
 from collections.abc import Iterator
 from contextlib import closing, suppress
+
+from flota.base.system_calls import checked, libc
 
 # The buffer size in bytes for each direction. The kernel doubles it to account for its own overhead.
 BUFFER = 4 << 20
@@ -25,8 +26,6 @@ _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _SYS_FSOPEN, _SYS_FSCONFIG, _SYS_FSMOUNT = 430, 431, 432
 _FSOPEN_CLOEXEC = _FSMOUNT_CLOEXEC = 1
 _FSCONFIG_CMD_CREATE = 6
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def enlarge_buffers(pid: int) -> None:
@@ -87,8 +86,4 @@ def _mounted_sysfs() -> int:
 
 
 def _call(what: str, number: int, *arguments: bytes | int | None) -> int:
-    result: int = _libc.syscall(number, *arguments)
-    if result < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, f"{what}: {os.strerror(code)}")
-    return result
+    return checked(libc.syscall(number, *arguments), what)

@@ -7,11 +7,12 @@ import tarfile
 from importlib.machinery import BuiltinImporter, FrozenImporter
 from pathlib import Path
 
+from flota.base.system_calls import checked, libc
+
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _CAPABILITY_VERSION_3 = 0x20080522
 # CHOWN, DAC_OVERRIDE, FOWNER, FSETID and MKNOD.
 _FILE_CAPABILITIES = sum(1 << number for number in (0, 1, 3, 4, 27))
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def enter(root: str, users: str = "") -> None:
@@ -29,7 +30,7 @@ def enter(root: str, users: str = "") -> None:
     if Path(root).match("/proc/*/root"):
         # From another mount namespace, deleting a mounted file such as a secret succeeds, and unmounts it.
         with (Path(root).parent / "ns/mnt").open("rb") as file:
-            _check("setns", _libc.setns(file.fileno(), _CLONE_NEWNS))
+            checked(libc.setns(file.fileno(), _CLONE_NEWNS), "setns")
     os.fchdir(directory)
     os.close(directory)
     os.chroot(".")
@@ -46,15 +47,9 @@ def keep_only_file_capabilities() -> None:
     """
     # The effective, permitted and inheritable sets: first their low words, then their high words.
     header, held = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)()
-    _check("capget", _libc.capget(header, held))
+    checked(libc.capget(header, held), "capget")
     kept = held[0] & _FILE_CAPABILITIES
-    _check("capset", _libc.capset(header, (ctypes.c_uint32 * 6)(kept, kept)))
-
-
-def _check(call: str, result: int) -> None:
-    if result != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"{call}: {os.strerror(number)}")
+    checked(libc.capset(header, (ctypes.c_uint32 * 6)(kept, kept)), "capset")
 
 
 def _opened(namespace: str) -> int | None:
@@ -65,7 +60,7 @@ def _opened(namespace: str) -> int | None:
 
 
 def _join(namespace: int) -> None:
-    _check("setns", _libc.setns(namespace, _CLONE_NEWUSER))
+    checked(libc.setns(namespace, _CLONE_NEWUSER), "setns")
     os.close(namespace)
     os.setgroups([])
     os.setresgid(0, 0, 0)

@@ -3,7 +3,6 @@
 Such a thread must not import modules, because Python would load them from the image's untrusted files.
 """
 
-import ctypes
 import os
 import sys
 import threading
@@ -11,8 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from flota.base.system_calls import checked, libc
+
 _CLONE_FS = 0x200
-_libc = ctypes.CDLL(None, use_errno=True)
 _here = threading.local()
 
 
@@ -31,9 +31,7 @@ sys.meta_path.insert(0, _NoImports)
 @contextmanager
 def confined(directory: Path) -> Iterator[None]:
     """Make `directory` this thread's root permanently."""
-    if _libc.unshare(_CLONE_FS) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), "unshare")
+    checked(libc.unshare(_CLONE_FS), path="unshare")
     _here.confined = True
     os.chroot(directory)
     os.chdir("/")

@@ -1,18 +1,17 @@
 """Durable writes of small files on a full disk, and a store of small files named by digest."""
 
-import ctypes
 import hashlib
 import os
 from contextlib import suppress
 from pathlib import Path
 
 from flota.base.files.durable_files import sync_directory, write_durably
+from flota.base.system_calls import libc
 from flota.worker.images.errors import FULL
 
 # Bytes by which a file can still grow on a full disk.
 _SLACK = 64 << 10
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def write_with_reserve(path: Path, text: bytes) -> None:
@@ -31,7 +30,7 @@ def write_with_reserve(path: Path, text: bytes) -> None:
             file.write(text.ljust(spare.stat().st_size))
             file.flush()
             os.fsync(file.fileno())
-        if _libc.renameat2(_AT_FDCWD, os.fsencode(spare), _AT_FDCWD, os.fsencode(path), _RENAME_EXCHANGE) != 0:
+        if libc.renameat2(_AT_FDCWD, os.fsencode(spare), _AT_FDCWD, os.fsencode(path), _RENAME_EXCHANGE) != 0:
             spare.rename(path)
         sync_directory(path.parent)
     else:

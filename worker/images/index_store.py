@@ -7,7 +7,6 @@ After a crash of the machine, layers that may be damaged are checked at the next
 """
 
 import asyncio
-import ctypes
 import os
 from collections.abc import Callable
 from concurrent.futures import Executor
@@ -17,6 +16,7 @@ from typing import ParamSpec, TypeVar
 import structlog
 
 from flota.base.background import to_the_end
+from flota.base.system_calls import checked, libc
 from flota.base.wall_time import wall_time
 from flota.rpc.errors import Internal
 from flota.worker.images.archives import FoundImage
@@ -34,7 +34,6 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class IndexStore:
@@ -208,8 +207,6 @@ def _sync(directory: Path) -> None:
     """Wait until the file system has written everything to the disk."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        if _libc.syncfs(descriptor) != 0:
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), str(directory))
+        checked(libc.syncfs(descriptor), path=directory)
     finally:
         os.close(descriptor)

@@ -13,13 +13,14 @@ The option belongs to the single cgroup v2 tree, even if that is not mounted. It
 namespace.
 """
 
-import ctypes
 import os
 import re
 from collections.abc import Set
 from pathlib import Path
 
 import structlog
+
+from flota.base.system_calls import checked, libc
 
 _SINCE = (6, 18)
 _OPTION = "favordynmods"
@@ -33,7 +34,6 @@ _FSOPEN_CLOEXEC = 1
 _FSCONFIG_SET_FLAG, _FSCONFIG_CMD_CREATE = 0, 6
 
 _log = structlog.get_logger("runtime")
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def free(proc: Path = Path("/proc")) -> bool:
@@ -85,8 +85,4 @@ def options_of_tree(proc: Path = Path("/proc")) -> set[str]:
 
 
 def _call(number: int, *arguments: bytes | int | None) -> int:
-    result: int = _libc.syscall(number, *arguments)
-    if result < 0:
-        code = ctypes.get_errno()
-        raise OSError(code, f"{_OPTION}: {os.strerror(code)}")
-    return result
+    return checked(libc.syscall(number, *arguments), _OPTION)

@@ -11,7 +11,6 @@ There is backpressure: if the caller reads slowly, the command blocks in its wri
 """
 
 import asyncio
-import ctypes
 import errno
 import fcntl
 import json
@@ -35,6 +34,7 @@ from flota.base.background import cancel, to_the_end
 from flota.base.backoff import Backoff
 from flota.base.pipe import Pipe
 from flota.base.processes import other_processes, programs
+from flota.base.system_calls import libc
 from flota.worker.runtime import console_socket, process_tree, processes
 from flota.worker.runtime.container import ContainerError
 
@@ -52,7 +52,6 @@ _FIRST_PAUSE, _LAST_PAUSE = 0.002, 0.05
 _GRACE = 10.0
 _NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 _SYS_PIDFD_GETFD = 438
-_libc = ctypes.CDLL(None, use_errno=True)
 _MISSING = re.compile("no such file or directory|executable file not found", re.IGNORECASE)
 _sinks: set[asyncio.Task[int]] = set()
 
@@ -412,7 +411,7 @@ def _set_inner_size(runtime: int, size: Size) -> None:
         for name in os.listdir(f"/proc/{runtime}/fd"):
             if not os.readlink(f"/proc/{runtime}/fd/{name}").endswith("/ptmx"):
                 continue
-            copy = _libc.syscall(_SYS_PIDFD_GETFD, process, int(name), 0)
+            copy = libc.syscall(_SYS_PIDFD_GETFD, process, int(name), 0)
             if copy >= 0:
                 try:
                     _set_size(copy, size)

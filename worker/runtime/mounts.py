@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 from flota.base.processes import blocking_programs
+from flota.base.system_calls import checked, libc
 from flota.base.threads import Threads
 
 MS_RDONLY = 1
@@ -41,24 +42,17 @@ _ESCAPE = re.compile(r"\\([0-7]{3})")
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_libc = ctypes.CDLL(None, use_errno=True)
-
-
-def _check(result: int, path: Path) -> None:
-    if result != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), str(path))
 
 
 def mount(source: str, target: Path, kind: str, flags: int = 0, data: str = "") -> None:
     """mount(2). Raises OSError."""
-    _check(_libc.mount(source.encode(), os.fsencode(target), kind.encode(), flags, data.encode() or None), target)
+    checked(libc.mount(source.encode(), os.fsencode(target), kind.encode(), flags, data.encode() or None), path=target)
 
 
 def unmount(target: Path) -> None:
     """Unmount everything at `target`, lazily. No error if nothing is mounted."""
     while True:
-        if _libc.umount2(os.fsencode(target), _MNT_DETACH) != 0:
+        if libc.umount2(os.fsencode(target), _MNT_DETACH) != 0:
             number = ctypes.get_errno()
             if number in (errno.EINVAL, errno.ENOENT):
                 return
@@ -96,12 +90,11 @@ def open_inside(root: Path, path: str, flags: int) -> int:
     try:
         how = struct.pack("QQQ", flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT)
         for _ in range(_OPEN_ATTEMPTS):
-            found: int = _libc.syscall(_SYS_OPENAT2, top, os.fsencode(path), how, len(how))
+            found: int = libc.syscall(_SYS_OPENAT2, top, os.fsencode(path), how, len(how))
             # Any mount or rename on the machine while a ".." is being resolved causes EAGAIN (openat2(2)).
             if found >= 0 or ctypes.get_errno() != errno.EAGAIN:
                 break
-        _check(min(found, 0), Path(path))
-        return found
+        return checked(found, path=Path(path))
     finally:
         os.close(top)
 
@@ -109,7 +102,7 @@ def open_inside(root: Path, path: str, flags: int) -> int:
 def open_detached(directory: Path) -> int:
     """Open a directory without keeping its mount busy, if this process may copy the mount. Raises OSError."""
     flags = os.O_RDONLY | os.O_DIRECTORY
-    copy = _libc.syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
+    copy = libc.syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(directory), _OPEN_TREE_CLONE | os.O_CLOEXEC)
     if copy < 0:
         return os.open(directory, flags)
     try:
@@ -170,7 +163,7 @@ def unmount_directories(parent: Path) -> None:
         with os.scandir(parent) as entries:
             directories = [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
         for directory in directories:
-            _libc.umount2(os.fsencode(directory), _MNT_DETACH)
+            libc.umount2(os.fsencode(directory), _MNT_DETACH)
             # This fails if anything is still mounted at or below the directory.
             os.rmdir(directory)
     except OSError:
@@ -242,7 +235,7 @@ class Mounter:
         self._volatile = True
 
     def _own_directory(self) -> None:
-        _check(_libc.unshare(_CLONE_FS), self._layers)
+        checked(libc.unshare(_CLONE_FS), path=self._layers)
         self._layers.mkdir(parents=True, exist_ok=True)
         os.chdir(self._layers)
 

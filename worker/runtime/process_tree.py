@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.base.processes.other_processes import children_of
+from flota.base.system_calls import libc
 
 _DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
 # Stops at system calls are reported as SIGTRAP | 0x80.
@@ -29,7 +30,6 @@ _COLLECTS_WITHIN = 1.0
 _PAUSE = 0.000_2
 # Seconds between checks of a process that is slow to exit.
 _POLL = 0.01
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def kill(pid: int) -> None:
@@ -138,7 +138,7 @@ def _wait(pid: int, deadline: float) -> int | None:
 
 
 def _ptrace(request: int, pid: int, data: int = 0) -> bool:
-    return bool(_libc.ptrace(request, pid, None, ctypes.c_void_p(data)) == 0)
+    return bool(libc.ptrace(request, pid, None, ctypes.c_void_p(data)) == 0)
 
 
 def _is_alive(pid: int) -> bool:

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+from flota.base.system_calls import checked, libc
 from flota.worker.runtime import mounts
 
 _SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_MOUNT_SETATTR = 428, 429, 442
@@ -25,8 +26,6 @@ _MOVE_MOUNT_F_EMPTY_PATH, _MOVE_MOUNT_T_SYMLINKS = 0x4, 0x10
 _MOUNT_ATTR_RDONLY = 1
 _MS_PRIVATE = 1 << 18
 _CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def replace(pid: int, config: Path, sockets: Collection[Path]) -> list[str]:
@@ -53,22 +52,15 @@ def _mount_in(pid: int, source: str, target: str, read_only: bool) -> None:
     with ExitStack() as stack:
         namespace = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
         stack.callback(os.close, namespace)
-        tree = _checked(_libc.syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(source), _OPEN_TREE_CLONE | os.O_CLOEXEC))
+        tree = checked(libc.syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(source), _OPEN_TREE_CLONE | os.O_CLOEXEC))
         stack.callback(os.close, tree)
         wanted = struct.pack("QQQQ", _MOUNT_ATTR_RDONLY if read_only else 0, 0, _MS_PRIVATE, 0)
-        _checked(_libc.syscall(_SYS_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(len(wanted))))
-        _checked(_libc.unshare(_CLONE_FS))
-        _checked(_libc.setns(namespace, _CLONE_NEWNS))
+        checked(libc.syscall(_SYS_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(len(wanted))))
+        checked(libc.unshare(_CLONE_FS))
+        checked(libc.setns(namespace, _CLONE_NEWNS))
         if not stat.S_ISSOCK(os.stat(target).st_mode):
             return
         # The kernel cannot mount on top of a deleted file.
         mounts.unmount(Path(target))
         flags = _MOVE_MOUNT_F_EMPTY_PATH | _MOVE_MOUNT_T_SYMLINKS
-        _checked(_libc.syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), flags))
-
-
-def _checked(result: int) -> int:
-    if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-    return result
+        checked(libc.syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), flags))

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from flota.base.system_calls import checked, libc
 from flota.overlay.kernel.namespaces import USERS
 from flota.v1.process_pb2 import SubordinateIds
 from flota.worker.runtime import mounts
@@ -30,14 +31,6 @@ _IDMAP = 0x100000
 _AT_FDCWD = -100
 _CAPABILITIES_3 = 0x20080522
 _MS_BIND, _MS_PRIVATE = 4096, 1 << 18
-_libc = ctypes.CDLL(None, use_errno=True)
-
-
-def _checked(result: int, what: str) -> int:
-    if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"{what}: {os.strerror(number)}")
-    return result
 
 
 @dataclass(frozen=True)
@@ -90,15 +83,13 @@ class UserNamespace:
     def _shift_state(self) -> None:
         self._shifted.mkdir()
         # Do not clone submounts, because a network file system cannot be idmapped.
-        tree = _checked(
-            _libc.syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(self.state), _CLONE | _CLOEXEC), "open_tree"
-        )
+        tree = checked(libc.syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(self.state), _CLONE | _CLOEXEC), "open_tree")
         namespace = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             wanted = struct.pack("QQQQ", _IDMAP, 0, 0, namespace)
-            _checked(_libc.syscall(_SYS_MOUNT_SETATTR, tree, b"", _EMPTY_PATH, wanted, len(wanted)), "mount_setattr")
+            checked(libc.syscall(_SYS_MOUNT_SETATTR, tree, b"", _EMPTY_PATH, wanted, len(wanted)), "mount_setattr")
             place = os.fsencode(self._shifted)
-            _checked(_libc.syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, place, _MOVE_EMPTY), "move_mount")
+            checked(libc.syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, place, _MOVE_EMPTY), "move_mount")
             mounts.mount("", self._shifted, "", _MS_PRIVATE)
         finally:
             os.close(namespace)
@@ -118,15 +109,15 @@ class UserNamespace:
     @contextmanager
     def acting(self) -> Iterator[None]:
         """Make the calling thread, and any overlay it mounts in the block, create files as the containers' root."""
-        _libc.setfsgid(self.ids.first_group)
-        _libc.setfsuid(self.ids.first_user)
+        libc.setfsgid(self.ids.first_group)
+        libc.setfsuid(self.ids.first_user)
         try:
             # setfsuid has cleared the thread's file-related capabilities.
             _raise_capabilities()
             yield
         finally:
-            _libc.setfsuid(0)
-            _libc.setfsgid(0)
+            libc.setfsuid(0)
+            libc.setfsgid(0)
             _raise_capabilities()
 
 
@@ -134,10 +125,10 @@ def _raise_capabilities() -> None:
     """Make all permitted capabilities of the calling thread effective. Raises OSError."""
     header = ctypes.create_string_buffer(struct.pack("Ii", _CAPABILITIES_3, 0))
     data = ctypes.create_string_buffer(24)
-    _checked(_libc.syscall(_SYS_CAPGET, header, data), "capget")
+    checked(libc.syscall(_SYS_CAPGET, header, data), "capget")
     _, permitted, inheritable, _, more_permitted, more_inheritable = struct.unpack("6I", data.raw[:24])
     wanted = struct.pack("6I", permitted, permitted, inheritable, more_permitted, more_permitted, more_inheritable)
-    _checked(_libc.syscall(_SYS_CAPSET, header, ctypes.create_string_buffer(wanted)), "capset")
+    checked(libc.syscall(_SYS_CAPSET, header, ctypes.create_string_buffer(wanted)), "capset")
 
 
 def forget(run: Path) -> None:

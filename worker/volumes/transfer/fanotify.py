@@ -12,10 +12,10 @@ import struct
 import threading
 from dataclasses import dataclass, field
 
+from flota.base.system_calls import checked, libc
 from flota.worker.volumes.transfer import system
 
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
+libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]
 # From <linux/fanotify.h>.
 _CLOEXEC, _NONBLOCK, _REPORT_FID, _REPORT_DFID_NAME = 0x1, 0x2, 0x200, 0xC00
 _MARK_ADD, _MARK_FILESYSTEM = 0x1, 0x100
@@ -57,10 +57,10 @@ class Watch:
         if not system.is_local(root):
             raise OSError(errno.EOPNOTSUPP, "the file system may change without this kernel's knowledge")
         flags = _CLOEXEC | _NONBLOCK | _REPORT_FID | _REPORT_DFID_NAME
-        self._queue = _checked(_libc.fanotify_init(flags, os.O_RDONLY))
+        self._queue = checked(libc.fanotify_init(flags, os.O_RDONLY))
         try:
             mask = _INODE_EVENTS | _ENTRY_EVENTS | _ONDIR
-            _checked(_libc.fanotify_mark(self._queue, _MARK_ADD | _MARK_FILESYSTEM, mask, root, None))
+            checked(libc.fanotify_mark(self._queue, _MARK_ADD | _MARK_FILESYSTEM, mask, root, None))
             self._root = os.dup(root)
         except OSError:
             os.close(self._queue)
@@ -139,7 +139,7 @@ class Watch:
     def _inode_of(self, handle: bytes) -> int | None:
         """Return a file handle's inode number, or None if it was deleted. Its directory's event reports a deletion."""
         try:
-            descriptor = _checked(_libc.open_by_handle_at(self._root, handle, os.O_PATH | os.O_CLOEXEC))
+            descriptor = checked(libc.open_by_handle_at(self._root, handle, os.O_PATH | os.O_CLOEXEC))
         except OSError as error:
             if error.errno == errno.ESTALE:
                 return None
@@ -148,10 +148,3 @@ class Watch:
             return os.fstat(descriptor).st_ino
         finally:
             os.close(descriptor)
-
-
-def _checked(result: int) -> int:
-    if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-    return result

@@ -5,9 +5,10 @@ import errno
 import os
 from pathlib import Path
 
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
-_libc.sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
+from flota.base.system_calls import checked, libc
+
+libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
+libc.sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
 _PUNCH_HOLE_KEEP_SIZE = 0x03
 _SYNC_FILE_RANGE_WRITE = 2
 _AT_FDCWD = -100
@@ -23,34 +24,28 @@ class SyncFailed(OSError):
     """A file system could not write all its data, or takes no writes at all (EROFS)."""
 
 
-def _check(result: int) -> None:
-    if result != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
-
-
 def sync_file_system(descriptor: int) -> None:
     """syncfs(2)."""
     try:
-        _check(_libc.syncfs(descriptor))
+        checked(libc.syncfs(descriptor))
     except OSError as error:
         raise SyncFailed(error.errno, error.strerror) from None
 
 
 def rename(source: Path, directory: int, name: str, flags: int) -> None:
     """renameat2(2), to `name` in the open `directory`."""
-    _check(_libc.renameat2(_AT_FDCWD, os.fsencode(source), directory, os.fsencode(name), flags))
+    checked(libc.renameat2(_AT_FDCWD, os.fsencode(source), directory, os.fsencode(name), flags))
 
 
 def begin_writeback(descriptor: int) -> None:
     """Start writing a file's dirty pages, so that a later sync has less to wait for."""
-    _libc.sync_file_range(descriptor, 0, 0, _SYNC_FILE_RANGE_WRITE)
+    libc.sync_file_range(descriptor, 0, 0, _SYNC_FILE_RANGE_WRITE)
 
 
 def punch_hole(descriptor: int, offset: int, length: int) -> None:
     """Punch a hole in a file, or write zeros if the file system does not support holes."""
     try:
-        _check(_libc.fallocate(descriptor, _PUNCH_HOLE_KEEP_SIZE, offset, length))
+        checked(libc.fallocate(descriptor, _PUNCH_HOLE_KEEP_SIZE, offset, length))
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
@@ -71,5 +66,5 @@ def is_local(descriptor: int) -> bool:
 
 def _type_of(descriptor: int) -> int:
     status = (ctypes.c_long * 32)()
-    _check(_libc.fstatfs(descriptor, status))
+    checked(libc.fstatfs(descriptor, status))
     return int(status[0]) & 0xFFFFFFFF

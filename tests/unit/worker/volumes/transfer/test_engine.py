@@ -239,8 +239,8 @@ def test_new_holes_and_appended_zeros_reach_the_copy(source, mirror, monkeypatch
         system.punch_hole(file.fileno(), CHUNK - 4096, CHUNK + 8192)
     write_at(source / "log", CHUNK + BLOCK, bytes(BLOCK))
     if not can_punch:
-        monkeypatch.setattr(system._libc, "fallocate", lambda *arguments: -1)
-        monkeypatch.setattr(system, "_check", unsupported)
+        monkeypatch.setattr(system.libc, "fallocate", lambda *arguments: -1)
+        monkeypatch.setattr(system, "checked", unsupported)
     assert mirror.run() == 3 * BLOCK
     assert account(mirror.copy) == account(source)
     with (mirror.copy / "table").open("rb") as file:
