@@ -1,14 +1,16 @@
-"""Wrappers that turn a gRPC call's errors into FlotaErrors, including a call dropped by a closed channel."""
+"""Reads the messages of gRPC calls. Every failure is a FlotaError, including a call dropped by a closed channel."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from typing import Any, TypeVar
 
 import grpc.aio
+from google.protobuf.message import Message
 
-from flota.rpc.errors import Unavailable, error_from
+from flota.rpc.errors import InvalidArgument, Unavailable, error_from
 
 T = TypeVar("T")
+M = TypeVar("M", bound=Message)
 
 
 async def messages(call: Any, ended: str = "the server ended the stream") -> AsyncIterator[Any]:
@@ -33,6 +35,14 @@ async def reply(call: Awaitable[T]) -> T:
     except asyncio.CancelledError:
         _raise_if_dropped()
         raise
+
+
+async def first_message(what: str, requests: AsyncIterator[M]) -> M:
+    """Return the first request of a stream, which must have the field `start`. Raises InvalidArgument."""
+    first = await anext(aiter(requests), None)
+    if first is None or not first.HasField("start"):
+        raise InvalidArgument(f"the first message of {what} must be its start")
+    return first
 
 
 def _raise_if_dropped() -> None:

@@ -15,7 +15,8 @@ from flota.manager.nodecalls.task_stats import Rounds
 from flota.manager.store import ReadTables, Store
 from flota.model.task_states import is_one_off
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import InvalidArgument, PermissionDenied
+from flota.rpc.calls import first_message
+from flota.rpc.errors import PermissionDenied
 from flota.specs.services.command_lines import PS_NAMES_ONLY, PS_REFUSAL, is_default_ps
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
@@ -55,7 +56,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
 
     async def Exec(self, requests: AsyncIterator[ExecRequest], context: Any) -> AsyncIterator[ExecResponse]:
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition (task not running), Unavailable."""
-        first, caller = await _first("an exec", requests), current_caller()
+        first, caller = await first_message("an exec", requests), current_caller()
         task = await self._named(first.start)
         check_entry(self._store.trial(), caller, task, "exec")
         if first.start.privileged and not is_admin(caller):
@@ -66,7 +67,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
 
     async def Attach(self, requests: AsyncIterator[AttachRequest], context: Any) -> AsyncIterator[AttachResponse]:
         """Raises the same errors as Exec."""
-        first, caller = await _first("an attach", requests), current_caller()
+        first, caller = await first_message("an attach", requests), current_caller()
         # Allow resuming on a terminated task, because the client may not have received its last output.
         task = await self._named(first.start, any_task if first.start.HasField("resume_at") else running_task)
         if not is_one_off(task) and not is_admin(caller):
@@ -78,7 +79,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
 
     async def Forward(self, requests: AsyncIterator[ForwardRequest], context: Any) -> AsyncIterator[ForwardResponse]:
         """Raises the same errors as Exec."""
-        first = await _first("a forwarded connection", requests)
+        first = await first_message("a forwarded connection", requests)
         task = await self._named(first.start, ready_task)
         check_entry(self._store.trial(), current_caller(), task, "forward")
         async with aclosing(self._stream_to_node(task, "Forward", first, requests)) as answers:
@@ -87,7 +88,7 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
 
     async def Copy(self, requests: AsyncIterator[CopyRequest], context: Any) -> AsyncIterator[CopyResponse]:
         """Raises the same errors as Forward."""
-        first = await _first("a copy", requests)
+        first = await first_message("a copy", requests)
         task = await self._named(first.start)
         check_entry(self._store.trial(), current_caller(), task, "cp")
         with reusing_large_blocks():
@@ -129,13 +130,6 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
     def _stream_to_node(self, task: Task, method: str, first: R, rest: AsyncIterator[R]) -> AsyncGenerator[bytes, None]:
         """Forward a request stream to the task's node, and return its responses."""
         return self._nodes.call(task.node_id, _SERVICE + method, _serialized(first, rest))
-
-
-async def _first(what: str, requests: AsyncIterator[R]) -> R:
-    first = await anext(aiter(requests), None)
-    if first is None or not first.HasField("start"):
-        raise InvalidArgument(f"the first message of {what} must be its start")
-    return first
 
 
 async def _serialized(first: Message, rest: AsyncIterator[Message]) -> AsyncIterator[bytes]:

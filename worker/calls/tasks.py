@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from flota.base.background import cancel
 from flota.model.task_states import is_running, short_name, task_name
 from flota.reverse_proxy.traffic import Traffic
+from flota.rpc.calls import first_message
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.services.task_names import BadTaskName, TaskResolver
 from flota.v1 import tasks_pb2_grpc
@@ -98,9 +99,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
 
     async def Exec(self, requests: AsyncIterator[ExecRequest], context: Any) -> AsyncIterator[ExecResponse]:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""
-        first = await anext(aiter(requests), None)
-        if first is None or first.WhichOneof("part") != "start":
-            raise InvalidArgument("the first message of an exec must be its start")
+        first = await first_message("an exec", requests)
         start = first.start
         task = self.named(start.task)
         stack = AsyncExitStack()
@@ -157,9 +156,7 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
 
     async def Attach(self, requests: AsyncIterator[AttachRequest], context: Any) -> AsyncIterator[AttachResponse]:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""
-        first = await anext(aiter(requests), None)
-        if first is None or first.WhichOneof("part") != "start":
-            raise InvalidArgument("the first message of an attach must be its start")
+        first = await first_message("an attach", requests)
         start = first.start
         task = self._held.task_to_resume(start) or self.named(start.task)
         attached = attach(self._runtime, task, self._node_id(), start, requests, self._clients(task.id), self._held)
@@ -169,18 +166,14 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
 
     async def Forward(self, requests: AsyncIterator[ForwardRequest], context: Any) -> AsyncIterator[ForwardResponse]:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""
-        first = await anext(aiter(requests), None)
-        if first is None or not first.HasField("start"):
-            raise InvalidArgument("the first message of a forwarded connection must be its start")
+        first = await first_message("a forwarded connection", requests)
         async with aclosing(forward(self._connect, self.named(first.start.task), first.start, requests)) as answers:
             async for answer in answers:
                 yield answer
 
     async def Copy(self, requests: AsyncIterator[CopyRequest], context: Any) -> AsyncIterator[CopyResponse]:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""
-        first = await anext(aiter(requests), None)
-        if first is None or not first.HasField("start"):
-            raise InvalidArgument("the first message of a copy must be its start")
+        first = await first_message("a copy", requests)
         task = self.named(first.start.task)
         root = self._runtime.roots.of_running(task.id)
         if root is None:

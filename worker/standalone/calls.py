@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from flota.base.background import to_the_end
+from flota.rpc.calls import first_message
 from flota.rpc.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
 from flota.v1 import containers_pb2 as messages
 from flota.v1.containers_pb2_grpc import ContainersServicer
@@ -228,9 +229,7 @@ class ContainerCalls(ContainersServicer):
 
     async def AttachTo(self, requests: AsyncIterator[AttachRequest], context: Any) -> AsyncIterator[AttachResponse]:
         """Like Tasks.Attach. For a container that is not running, attaches just before it starts."""
-        first = await anext(aiter(requests), None)
-        if first is None or first.WhichOneof("part") != "start":
-            raise InvalidArgument("the first message of an attach must be its start")
+        first = await first_message("an attach", requests)
         container_id = first.start.task
         container = self._containers.standalone.get(container_id)
         if container is not None:
@@ -304,9 +303,7 @@ class ContainerCalls(ContainersServicer):
     ) -> messages.WriteArchiveResponse:
         """Raises NotFound, FailedPrecondition, InvalidArgument."""
         parts = aiter(requests)
-        first = await anext(parts, None)
-        if first is None or first.WhichOneof("part") != "start":
-            raise InvalidArgument("the first message of an archive must be its start")
+        first = await first_message("an archive", parts)
         start = first.start
         async with self._root(start.id, self._with_volumes(start.id)) as root:
             data = (request.data async for request in parts)
