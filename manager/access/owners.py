@@ -25,7 +25,7 @@ def current_rights(tx: Transaction, caller: Caller) -> Caller:
     """`caller` with the role and stacks that `tx` sees. Raises PermissionDenied for a removed user."""
     if caller.kind != Kind.CALLER_USER:
         return caller
-    cluster = next(iter(tx.clusters), None)
+    cluster = tx.cluster
     user = cluster.users.get(caller.user) if cluster is not None else None
     if cluster is None or user is None or user.serial != caller.serial:
         raise PermissionDenied(f"user {caller.user} was removed, or has another certificate now")

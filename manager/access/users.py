@@ -393,7 +393,7 @@ def _updated_stacks(user: User, request: UpdateUserRequest) -> set[str]:
 
 
 def _copy(tx: Transaction) -> Cluster:
-    stored = next(iter(tx.clusters), None)
+    stored = tx.cluster
     if stored is None:
         raise FailedPrecondition("this swarm is not set up yet")
     cluster = Cluster()

@@ -92,7 +92,7 @@ class RootRotator:
 
 def _advance(tx: Transaction) -> None:
     """Ask the nodes that have not renewed their certificate to do so. Finish the rotation if none are left."""
-    cluster = next(iter(tx.clusters), None)
+    cluster = tx.cluster
     if cluster is None or not cluster.root_ca.HasField("rotation"):
         return
     coming = cluster.root_ca.rotation.certificate

@@ -55,7 +55,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
             id = new_id()
 
         def issue(tx: Transaction) -> tuple[Node, Cluster]:
-            cluster = next(iter(tx.clusters), None)
+            cluster = tx.cluster
             if cluster is None:
                 raise FailedPrecondition("this swarm has no certificate authority yet")
             # A pending write may be changing the root or the certificate lifetime.
@@ -92,7 +92,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
         node_id = current_caller().node_id
 
         def remove(tx: Transaction) -> None:
-            node, cluster = tx.nodes.get(node_id), next(iter(tx.clusters), None)
+            node, cluster = tx.nodes.get(node_id), tx.cluster
             if node is None:
                 return
             if cluster is not None:

@@ -69,7 +69,7 @@ class ClusterCalls(ControlBase):
         now = datetime.datetime.fromtimestamp(self._clock.now(), datetime.UTC)
 
         def change(tx: Transaction) -> None:
-            stored = next(iter(tx.clusters), None)
+            stored = tx.cluster
             if stored is None:
                 raise FailedPrecondition("this swarm is not set up yet")
             check_version("the cluster", request.version, stored.meta.version)

@@ -128,7 +128,7 @@ class Nodes(ControlBase):
                 return None
             node = find(tx.nodes, "node", request.node_id)
             self._check_removal(tx, node, request.force)
-            if (cluster := next(iter(tx.clusters), None)) is not None:
+            if (cluster := tx.cluster) is not None:
                 tx.update(refusing(cluster, node, self._clock.now()))
             tx.remove(node)
             return node, list(tasks_on(node, tx))
@@ -158,7 +158,7 @@ class Nodes(ControlBase):
     def _check_removal(self, tx: Transaction, node: Node, force: bool) -> None:
         check_removal(node, self._members(), force)
         if not force:
-            _check_no_second_writer(node, tasks_on(node, tx), next(iter(tx.clusters), None))
+            _check_no_second_writer(node, tasks_on(node, tx), tx.cluster)
 
     def _completed(self, node: Node) -> Node:
         return self._with_clones(with_member(node, self._members()))

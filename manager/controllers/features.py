@@ -67,7 +67,7 @@ class Features:
 
 def raise_level(tx: Transaction, level: int) -> None:
     """Raise the cluster's feature level, which allows writing data that needs it."""
-    cluster = next(iter(tx.clusters), None)
+    cluster = tx.cluster
     if cluster is not None and cluster.feature_level < level:
         changed = copy.deepcopy(cluster)
         changed.feature_level = level

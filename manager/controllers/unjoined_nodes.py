@@ -72,7 +72,7 @@ class UnjoinedNodeReaper:
 
     def _removal(self, node_id: str) -> Callable[[Transaction], None]:
         def change(tx: Transaction) -> None:
-            node, cluster = tx.nodes.get(node_id), next(iter(tx.clusters), None)
+            node, cluster = tx.nodes.get(node_id), tx.cluster
             if node is None or not unjoined([node], self._clock.now()):
                 return
             if cluster is not None:

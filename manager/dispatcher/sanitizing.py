@@ -20,8 +20,9 @@ from flota.model.networks.node_addresses import MAX_KEYS, is_tunnel_key, node_ad
 from flota.model.networks.node_ports import MAX_BYPASSED_RANGES, MAX_LISTENERS
 from flota.model.networks.node_reach import MAX_UNREACHED, is_private
 from flota.model.plain_text import plain
+from flota.specs.rollout.lifecycle import is_down
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
-from flota.v1.types_pb2 import NodeState, Volume
+from flota.v1.types_pb2 import Volume
 
 MAX_TEXT = 4096
 LARGEST_BYTES = 64 << 10
@@ -132,7 +133,7 @@ class Owners:
     def _owner_of_address(self, address: str, claimant: str) -> str:
         """Return the node that owns the address, or the claimant if no node that is up has it."""
         if address not in self._addresses:
-            owners = (node.id for node in self._nodes.by("address", address) if not _is_down(node))
+            owners = (node.id for node in self._nodes.by("address", address) if not is_down(node))
             self._addresses[address] = next(owners, claimant)
         return self._addresses[address]
 
@@ -143,11 +144,7 @@ class Owners:
             return True
         # A machine that rejoined may reuse its former node's keys, if it connects from that node's address.
         owner = self._nodes.get(self._keys[key])
-        return seen != "" and owner is not None and _is_down(owner) and owner.status.address == seen
-
-
-def _is_down(node: Node) -> bool:
-    return node.status.state == NodeState.NODE_STATE_DOWN
+        return seen != "" and owner is not None and is_down(owner) and owner.status.address == seen
 
 
 def _text(value: str) -> str:

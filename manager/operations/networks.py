@@ -64,7 +64,7 @@ def _create(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = "") -> 
     check_network(spec)
     network = Network(id=id or op.new_id(), spec=spec)
     network.spec.driver.name = spec.driver.name or "overlay"
-    if (cluster := next(iter(tx.clusters), None)) is not None:
+    if (cluster := tx.cluster) is not None:
         apply_default(network.spec, cluster.spec)
         if spec.ipv6_enabled:
             keep_ipv6(network, cluster, list(tx.nodes))

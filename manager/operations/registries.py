@@ -30,5 +30,5 @@ def check_allowed(tx: Transaction, image: str) -> None:
 
 
 def is_allowed(tx: Transaction, image: str) -> bool:
-    cluster = next(iter(tx.clusters), None)
+    cluster = tx.cluster
     return cluster is None or not cluster.spec.allowed_registries or comes_from(image, cluster.spec.allowed_registries)

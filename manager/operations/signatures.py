@@ -57,7 +57,7 @@ def check_signed(tx: Transaction, spec: ServiceSpec, proofs: Proofs, before: Ser
     Images that the service already had in `before` are exempt, so that it can still be scaled and repaired. Raises
     Unproven.
     """
-    cluster, container = next(iter(tx.clusters), None), spec.task.container
+    cluster, container = tx.cluster, spec.task.container
     if cluster is None or not cluster.spec.required_signatures:
         return
     old = (before or ServiceSpec()).task.container

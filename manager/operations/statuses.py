@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from flota.manager.availability import is_overdue
 from flota.model.task_states import is_replica
 from flota.specs.defaults import mode_of
+from flota.specs.rollout.lifecycle import is_down
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import (
     at_rest,
@@ -21,7 +22,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.types_pb2 import NodeState, TaskState
+from flota.v1.types_pb2 import TaskState
 
 
 def status_of(
@@ -46,7 +47,7 @@ def status_of(
         ran, node = wanted and state == TaskState.TASK_STATE_RUNNING, node_of(task.node_id)
         if ran and node is not None and is_overdue(node, now):
             unknown += 1
-        elif ran and not _is_down(node):
+        elif ran and not is_down(node):
             running += 1
             version = task.spec_version.index
             if version not in outdated:
@@ -81,7 +82,3 @@ def status_of(
         updated_tasks=updated,
         given_up_tasks=len(given_up(service, tasks)) if has_ended and not is_idle(service) else 0,
     )
-
-
-def _is_down(node: Node | None) -> bool:
-    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN

@@ -16,6 +16,7 @@ from flota.specs.dockerfile import words
 from flota.specs.dockerfile.parser import Instruction, json_list, pairs
 from flota.specs.syntax.units import parse_duration
 from flota.worker.images.build_steps import Snapshot
+from flota.worker.images.changes import HEALTH_TIMES
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.runtime.container import signal_number
 
@@ -23,12 +24,6 @@ _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SHELL = ("/bin/sh", "-c")
 # EXPOSE accepts the syntax of `docker run -p`, but ignores the host address and host port.
 _PORT = re.compile(r"(?:.*:)?(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp|))?", re.IGNORECASE)
-_TIMES = {
-    "interval": "Interval",
-    "timeout": "Timeout",
-    "start-period": "StartPeriod",
-    "start-interval": "StartInterval",
-}
 _INHERITED = ("architecture", "os", "variant", "os.version", "os.features", "author")
 _MILLISECOND = 10**6
 _COMMENT = "flota build"
@@ -212,7 +207,7 @@ def _healthcheck(one: Instruction) -> dict[str, Any]:
     if kind.upper() != "CMD" or listed == []:
         raise ValueError("allowed are NONE, and [OPTIONS] CMD with a command")
     check: dict[str, Any] = {"Test": ["CMD", *listed] if listed else ["CMD-SHELL", rest[0]]}
-    for flag, name in _TIMES.items():
+    for flag, name in HEALTH_TIMES.items():
         try:
             check[name] = parse_duration(one.flag(flag) or "0")
         except ValueError as error:

@@ -20,7 +20,7 @@ _SHELL = ["/bin/sh", "-c"]
 _VARIABLE = re.compile(r"\$(?:([A-Za-z_][A-Za-z0-9_]*)|\{([A-Za-z_][A-Za-z0-9_]*)(?:(:[-+])([^}]*))?\})")
 _FIRST_WORD = re.compile(r"""(?:"[^"]*"|'[^']*'|[^\s"'])+""")
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?", re.IGNORECASE)
-_TIMES = {
+HEALTH_TIMES = {
     "interval": "Interval",
     "timeout": "Timeout",
     "start-period": "StartPeriod",
@@ -115,10 +115,10 @@ def _healthcheck(config: Config, text: str) -> None:
             if not value.isascii() or not value.isdigit():
                 raise ValueError(f"--retries is a number, not {value!r}")
             check["Retries"] = int(value)
-        elif name in _TIMES:
-            check[_TIMES[name]] = _nanoseconds(name, value)
+        elif name in HEALTH_TIMES:
+            check[HEALTH_TIMES[name]] = _nanoseconds(name, value)
         else:
-            raise ValueError(f"unknown option --{name}: one of --{', --'.join((*_TIMES, 'retries'))}")
+            raise ValueError(f"unknown option --{name}: one of --{', --'.join((*HEALTH_TIMES, 'retries'))}")
         text = text.lstrip()
     kind, _, command = text.partition(" ")
     command = command.strip()

@@ -44,14 +44,14 @@ class Import:
         return FoundImage(configuration, ImageConfig.parse(configuration), (lambda: Extent(file),), self._names)
 
 
-def name_of(text: str) -> ImageReference:
+def name_of(text: str, field: str = "reference") -> ImageReference:
     """The name for a new image. Raises InvalidArgument."""
     try:
         name = ImageReference.parse(text).tagged()
     except ValueError as error:
-        raise InvalidArgument.of("reference", text, str(error)) from None
+        raise InvalidArgument.of(field, text, str(error)) from None
     if name.digest:
-        raise InvalidArgument.of("reference", text, "a digest cannot be chosen: NAME[:TAG]")
+        raise InvalidArgument.of(field, text, "a digest cannot be chosen: NAME[:TAG]")
     return name
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from flota.base.background import to_the_end
 from flota.model.image_references import ImageReference
-from flota.rpc.errors import InvalidArgument, ResourceExhausted
+from flota.rpc.errors import ResourceExhausted
 from flota.v1.local_pb2 import (
     GetSignaturesResponse,
     Image,
@@ -24,7 +24,7 @@ from flota.v1.local_pb2 import (
     RemoveImageResponse,
     ResolveImageResponse,
 )
-from flota.worker.images import saving
+from flota.worker.images import importing, saving
 from flota.worker.images.adding import Adding
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.blocking import in_thread
@@ -424,12 +424,7 @@ class ImageStore:
 
     async def tag(self, source: str, target: str) -> None:
         """Give an image one more name. Raises ImageNotFound, InvalidArgument."""
-        try:
-            name = ImageReference.parse(target).tagged()
-        except ValueError as error:
-            raise InvalidArgument.of("target", target, str(error)) from None
-        if name.digest:
-            raise InvalidArgument.of("target", target, "a digest cannot be chosen: NAME[:TAG]")
+        name = importing.name_of(target, "target")
         named = await self._date_tags([str(name)])
         async with self._index.changing:
             image_id = self._index.catalogue.find(source).image.id

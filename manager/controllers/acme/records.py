@@ -178,7 +178,7 @@ def request_attempt(tx: Transaction, host: str, digest: str, now: float) -> floa
 
 def show_root(tx: Transaction, root: bytes) -> None:
     """Copy the root into the cluster object for `flota swarm ca --internal`, since secret data is never shown."""
-    stored = next(iter(tx.clusters), None)
+    stored = tx.cluster
     if stored is not None and stored.internal_root != root:
         changed = copy.deepcopy(stored)
         changed.internal_root = root

@@ -178,7 +178,7 @@ def _stays(node: Node) -> bool:
 
 def _begin_term(tx: Transaction) -> None:
     """Update the cluster object, so that still undecided transactions of an earlier loop fail."""
-    stored = next(iter(tx.clusters), None)
+    stored = tx.cluster
     if stored is not None and stored.floating_addresses:
         changed = copy.deepcopy(stored)
         changed.floating_address_terms += 1
@@ -188,7 +188,7 @@ def _begin_term(tx: Transaction) -> None:
 def _write(
     tx: Transaction, before: list[FloatingAddress], after: list[FloatingAddress], successors: Iterable[str]
 ) -> None:
-    stored = next(iter(tx.clusters), None)
+    stored = tx.cluster
     if stored is None or list(stored.floating_addresses) != before:
         return
     changed = copy.deepcopy(stored)

@@ -72,7 +72,7 @@ def _succession(hostname: str, tables: ReadTables, now: float) -> tuple[Node, No
 
 def take_place(tx: Transaction, hostname: str, now: float) -> None:
     """If a machine with this hostname has rejoined, replace its former node with its new one."""
-    pair, cluster = _succession(hostname, tx, now), next(iter(tx.clusters), None)
+    pair, cluster = _succession(hostname, tx, now), tx.cluster
     if pair is None or cluster is None:
         return
     node, former = pair

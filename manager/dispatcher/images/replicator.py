@@ -24,6 +24,7 @@ from flota.manager.dispatcher.images.needed import NeededImages, Use
 from flota.manager.dispatcher.images.only_copies import OnlyCopies
 from flota.manager.dispatcher.images.service_copies import MissingCopy, missing_copies, only_holder, standbys
 from flota.manager.operations.image_pins import Registry
+from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import Store, WatchClosed
 from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
@@ -200,7 +201,7 @@ class ImageReplicator:
             holder = self._store.nodes.get(alone[image_id])
             if len(holders.keeping) >= _AT_ONCE:
                 break
-            if image_id in self._copying or holder is None or not _is_ready(holder):
+            if image_id in self._copying or holder is None or not is_node_ready(holder):
                 continue
             if (node := self._choose(holders, holder, image_id, one)) is not None:
                 self._reserve(holders, node, image_id)
@@ -223,7 +224,7 @@ class ImageReplicator:
             node
             for node in self._store.nodes
             if node.id != holder.id
-            and _is_ready(node)
+            and is_node_ready(node)
             and not node.description.pressures
             and holders.serves(node.id)
             and (node.id, image_id) not in self._failed
@@ -270,10 +271,6 @@ class ImageReplicator:
 
 def _image_keys(service: Service) -> set[str]:
     return {image_key(image) for spec in (service.spec, service.previous_spec) for image in images_of(spec.task)}
-
-
-def _is_ready(node: Node) -> bool:
-    return node.status.state == NodeState.NODE_STATE_READY
 
 
 def _among(uses: Iterable[Use], holders: ImageHolders, alone: Mapping[str, str]) -> dict[str, _Wanted]:

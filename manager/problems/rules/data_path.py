@@ -8,6 +8,7 @@ from flota.model.command_lines import shell_words
 from flota.model.task_states import is_terminal
 from flota.specs.fixes import Fix, offer
 from flota.specs.node_names import node_name
+from flota.specs.rollout.lifecycle import is_down
 from flota.v1.objects_pb2 import Node, NodeCondition, Service
 from flota.v1.types_pb2 import NodeState
 
@@ -49,7 +50,7 @@ def path_findings(view: View) -> Findings:
     for node in view.store.nodes:
         for condition in node.description.conditions:
             other = view.store.nodes.get(condition.subject) if condition.code == PATH_LOSS.name else None
-            if other is None or other.id == node.id or _is_down(node) or _is_down(other):
+            if other is None or other.id == node.id or is_down(node) or is_down(other):
                 continue
             if not (_is_steady(node, view.now) and _is_steady(other, view.now)):
                 # A restart, a pause or a new leader may explain the loss.
@@ -116,7 +117,7 @@ def _has_interrupted_backend(view: View, service: Service) -> bool:
     """Whether the outage of a node that gets the service's traffic explains the loss."""
     tasks = (task for task in view.store.tasks.by("service", service.id) if not is_terminal(task))
     nodes = filter(None, (view.store.nodes.get(task.node_id) for task in tasks))
-    return any(node.status.may_serve if _is_down(node) else not _is_steady(node, view.now) for node in nodes)
+    return any(node.status.may_serve if is_down(node) else not _is_steady(node, view.now) for node in nodes)
 
 
 def _service_name(condition: NodeCondition) -> str:
@@ -132,7 +133,3 @@ def _is_proxy_down(node: Node) -> bool:
 def _is_steady(node: Node, now: float) -> bool:
     """Whether the node has been READY for so long that no probe from before counts."""
     return node.status.state == NodeState.NODE_STATE_READY and now >= seconds(node.status.since) + _RECOVERY_TIME
-
-
-def _is_down(node: Node) -> bool:
-    return node.status.state == NodeState.NODE_STATE_DOWN

@@ -10,8 +10,9 @@ from flota.manager.homes.placement.users import is_written_alone, services_namin
 from flota.manager.homes.states import failed_writes, lineages
 from flota.manager.homes.states.reports import wait_for_report
 from flota.manager.store import ReadTables, Store, Transaction
-from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
-from flota.v1.objects_pb2 import Node, VolumeHome
+from flota.manager.volumes.commands import data_nodes
+from flota.rpc.errors import FailedPrecondition, Unavailable
+from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.types_pb2 import Volume
 
 # The timeout in seconds for a node to report an accepted volume.
@@ -20,7 +21,7 @@ _REPORT_TIMEOUT = 30.0
 
 def only_settles(name: str, node_id: str, tables: ReadTables) -> bool:
     """Whether `--accept` only settles a failed write, on a node that is not the home and is not to become it."""
-    volume = lineages.reported(_node(node_id, tables), name)
+    volume = lineages.reported(data_nodes.requested(node_id, tables), name)
     if volume is None or not failed_writes.is_suspect(volume) or volume.storage_fault or volume.last_refusal:
         return False
     stored = tables.volume_homes.by("name", name)
@@ -44,7 +45,7 @@ def is_needed(name: str, node_id: str, tables: ReadTables) -> bool:
 
     Raises NotFound, FailedPrecondition (another node may still have the data).
     """
-    node = _node(node_id, tables)
+    node = data_nodes.requested(node_id, tables)
     volume = lineages.reported(node, name)
     if volume is not None and (volume.storage_fault or volume.last_refusal):
         return True
@@ -67,7 +68,7 @@ async def complete(store: Store, node_id: str, volume: Volume) -> None:
     """Make the node the home of the volume that it has accepted. Raises FlotaError, StoreError."""
 
     def is_reported() -> bool:
-        found = lineages.reported(_node(node_id, store), volume.name)
+        found = lineages.reported(data_nodes.requested(node_id, store), volume.name)
         return found is not None and found.created_at == volume.created_at
 
     if not await wait_for_report(store, is_reported, _REPORT_TIMEOUT):
@@ -79,15 +80,9 @@ async def complete(store: Store, node_id: str, volume: Volume) -> None:
 def _take_home(tx: Transaction, name: str, node_id: str) -> None:
     # Raises if the former home has returned meanwhile.
     is_needed(name, node_id, tx)
-    node, stored = _node(node_id, tx), tx.volume_homes.by("name", name)
+    node, stored = data_nodes.requested(node_id, tx), tx.volume_homes.by("name", name)
     for home in [one for one in stored if one.node_id == node_id] or stored or [home_writes.first_home(name, node, tx)]:
         changed = copy.deepcopy(home)
         home_writes.place(changed, node)
         lineages.take(changed, tx)
         (tx.update if stored else tx.create)(changed)
-
-
-def _node(node_id: str, tables: ReadTables) -> Node:
-    if (node := tables.nodes.get(node_id)) is None:
-        raise NotFound.of("node", node_id)
-    return node
