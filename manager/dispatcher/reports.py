@@ -59,8 +59,7 @@ class ReportStream:
                     self._changed.clear()
             reading.result()
         finally:
-            running = [reading, *self._updating]
-            await cancel(*running)
+            await cancel(reading, *self._updating)
 
     async def _read(self, reports: AsyncIterator[WorkerReport]) -> None:
         async for report in reports:

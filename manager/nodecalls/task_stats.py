@@ -47,8 +47,7 @@ class Rounds:
                 yield answer
         finally:
             self._out.close()
-            running = [asking, *self._asked.values()]
-            await cancel(*running)
+            await cancel(asking, *self._asked.values())
 
     async def _ask_all(self) -> None:
         for node_id in self._node_ids():

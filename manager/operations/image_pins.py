@@ -43,23 +43,19 @@ async def resolve(registry: Registry, image: str, login: str, of_service: str = 
 
 
 async def pin_all(
-    tx: Transaction,
-    registry: Registry,
-    specs: Sequence[ServiceSpec],
-    logins: Mapping[str, str],
-    fallback: Mapping[str, ServiceSpec],
+    tx: Transaction, registry: Registry, specs: Sequence[ServiceSpec], fallback: Mapping[str, ServiceSpec]
 ) -> list[str]:
     """Pin each spec's image to its digest and platforms. Returns a warning for each unresolved image.
 
-    `logins` holds credentials by image, used only for the lookup. `fallback` maps service names to the spec whose
-    digest is kept if the registry does not answer. Registries that the cluster does not allow are not contacted.
+    `fallback` maps service names to the spec whose digest is kept if the registry does not answer. Registries that the
+    cluster does not allow are not contacted.
     """
     wanted: dict[tuple[str, str, str], list[ServiceSpec]] = {}
     for spec in specs:
         image = spec.task.container.image
         if _has_only_tag(image) and is_allowed(tx, image):
             stored = tx.services.by_name(spec.annotations.name)
-            login = logins.get(image) or spec.task.container.registry_auth
+            login = spec.task.container.registry_auth
             of_service = stored_login(image, stored.spec if stored is not None else None)
             wanted.setdefault((image, login, of_service), []).append(spec)
     turns = asyncio.Semaphore(_MAX_CONCURRENT)

@@ -144,15 +144,12 @@ class Operation:
             raise
 
     async def pin_images(
-        self,
-        specs: Sequence[ServiceSpec],
-        logins: Mapping[str, str] | None = None,
-        fallback: Mapping[str, ServiceSpec] | None = None,
+        self, specs: Sequence[ServiceSpec], fallback: Mapping[str, ServiceSpec] | None = None
     ) -> list[str]:
         """Resolve the specs' tags to digests, in place, and return warnings. See `image_pins.pin_all`."""
         if self._shared.registry is None:
             return []
-        return await pin_all(self._store.trial(), self._shared.registry, specs, logins or {}, fallback or {})
+        return await pin_all(self._store.trial(), self._shared.registry, specs, fallback or {})
 
     async def commit(self, change: Callable[[Transaction], R]) -> R:
         """Run `change` in a transaction that also contains its audit records.

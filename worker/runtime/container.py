@@ -187,10 +187,10 @@ class ContainerState:
     exit: Exit | None = None
 
 
-def signal_number(name: str, default: int = signal.SIGTERM) -> int:
-    """Parse "TERM", "SIGTERM" or "15". An empty name gives `default`. Raises ValueError."""
+def signal_number(name: str) -> int:
+    """Parse "TERM", "SIGTERM" or "15". An empty name gives SIGTERM. Raises ValueError."""
     if not name:
-        return default
+        return signal.SIGTERM
     if name.isdigit():
         if 0 < int(name) < signal.NSIG:
             return int(name)

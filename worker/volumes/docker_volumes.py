@@ -29,13 +29,13 @@ async def held_by_docker(names: Iterable[str], root: Path = Path("/")) -> list[s
     return sorted(found)
 
 
-async def runs_handed_back(project: str, state: Path, root: Path = Path("/")) -> bool:
+async def runs_handed_back(project: str, state: Path) -> bool:
     """Whether the Compose project was handed back, and has a running container. A Docker that hangs runs none."""
     with suppress(OSError, ValueError):
         async with asyncio.timeout(_TIMEOUT):
             if project not in await asyncio.to_thread(handed_back, state):
                 return False
-            if socket := await asyncio.to_thread(socket_of_running_docker, root):
+            if socket := await asyncio.to_thread(socket_of_running_docker, Path("/")):
                 filters = json.dumps({"label": [f"com.docker.compose.project={project}", "com.docker.compose.oneoff"]})
                 return bool(await get_json(socket, f"/containers/json?filters={quote(filters)}"))
     return False

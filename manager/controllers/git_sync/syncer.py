@@ -10,8 +10,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-import structlog
-
 from flota.base.background import cancel, until_any_set
 from flota.integrations.git import GitError, fault_of
 from flota.manager.access.image_rights import shared_images
@@ -53,7 +51,6 @@ from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitReques
 from flota.v1.releases_pb2 import SOURCE_FAULT_DISK_FULL, SOURCE_FAULT_REGISTRY_LOGIN, SOURCE_FAULT_UNSPECIFIED
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput, RunOptions, StackRun, StackSpec
 
-_log = structlog.get_logger("following")
 # Seconds without progress after which a deploy has failed.
 _STALL = 900
 # Seconds between writes of the last poll's time to the store.

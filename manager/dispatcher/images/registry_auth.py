@@ -10,15 +10,12 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 
-import structlog
-
 from flota.base.background import cancel
 from flota.base.processes import programs
 from flota.model.image_references import ImageReference
 from flota.model.registry_logins import encoded, key_of, login_of_helper, registry_host
 from flota.rpc.errors import Unavailable
 
-_log = structlog.get_logger("dispatcher")
 # A helper times out after _LIMIT seconds. Its result is cached for _FRESH seconds, because many nodes pull at once.
 _LIMIT = 30.0
 _FRESH = 60.0
@@ -50,8 +47,7 @@ class Helpers:
 
     async def close(self) -> None:
         """Cancel the helpers that are still running."""
-        tasks = [task for _, task in self._answers.values()]
-        await cancel(*tasks)
+        await cancel(*(task for _, task in self._answers.values()))
         self._answers.clear()
 
 
