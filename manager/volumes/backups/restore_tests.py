@@ -211,8 +211,7 @@ class RestoreTests:
     async def _run(
         self, node: Node, request: RunTestRequest, on_data_read: Callable[[], Awaitable[None]] | None = None
     ) -> RunTestMessage:
-        sent = RunTestRequest()
-        sent.CopyFrom(request)
+        sent = copy.deepcopy(request)
         sent.task.CopyFrom(for_node(request.task, node))
         async with aclosing(self._jobs.nodes.call(node.id, _RUN_TEST, only(sent))) as answers:
             async for answer in answers:

@@ -1,5 +1,6 @@
 """The store transactions of a move. Each rechecks its preconditions, so a late or repeated one is a no-op. Pure."""
 
+import copy
 from collections.abc import Iterable
 from random import Random
 
@@ -19,7 +20,7 @@ from flota.model.task_states import is_terminal
 from flota.model.volumes.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.rollout.lifecycle import is_started_and_wanted, runs_or_will_run
-from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
+from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 
 _MAX_ERROR, _MAX_START_FAILURE = 500, 300
 
@@ -80,8 +81,7 @@ def note_slow_line(tx: Transaction, move: VolumeMove) -> None:
     """Record that the move's line is slow. A new leader may have to wait for the nodes before they can report that."""
     stored = homes_in(move, tx)
     if stored and not stored[0].move.is_slow_line:
-        noted = VolumeMove()
-        noted.CopyFrom(stored[0].move)
+        noted = copy.deepcopy(stored[0].move)
         noted.is_slow_line = True
         _write(tx, stored, noted)
 
@@ -175,8 +175,7 @@ def fail(tx: Transaction, move: VolumeMove, why: str, now: float) -> bool:
 
 
 def _reversed(move: VolumeMove) -> VolumeMove:
-    changed = VolumeMove()
-    changed.CopyFrom(move)
+    changed = copy.deepcopy(move)
     changed.source_id, changed.target_id, changed.returning = move.target_id, move.source_id, not move.returning
     return changed
 
@@ -199,16 +198,14 @@ def forget(tx: Transaction, group: Group) -> None:
 
 
 def _in_phase(move: VolumeMove, phase: "VolumeMove.Phase.ValueType", now: float) -> VolumeMove:
-    changed = VolumeMove()
-    changed.CopyFrom(move)
+    changed = copy.deepcopy(move)
     changed.phase = phase
     changed.since.CopyFrom(timestamp(now))
     return changed
 
 
 def _with(home: VolumeHome, move: VolumeMove) -> VolumeHome:
-    changed = VolumeHome()
-    changed.CopyFrom(home)
+    changed = copy.deepcopy(home)
     changed.move.CopyFrom(move)
     return changed
 
@@ -222,7 +219,6 @@ def _tell_tasks(tx: Transaction, group: Group, text: str, now: float) -> None:
     """Add a note to the group's tasks for `service explain`."""
     for task in filter(None, (tx.tasks.get(one.id) for one in group.tasks if runs_or_will_run(one))):
         if not any(one.text == text[: len(one.text)] for one in task.decisions[-1:]):
-            updated = Task()
-            updated.CopyFrom(task)
+            updated = copy.deepcopy(task)
             note(updated, MOVE, text, now)
             tx.update(updated)
