@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 
 _ABSOLUTE, _CANCEL_ON_SET = 1, 2
 # struct itimerspec with no interval, and the latest expiry that every architecture can express.

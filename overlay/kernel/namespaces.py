@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from ipaddress import ip_interface
 from pathlib import Path
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 
 # The path of the containers' user namespace, if any, relative to the run directory (worker/runtime/user_namespace.py).
 USERS = Path("users/namespace")

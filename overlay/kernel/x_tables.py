@@ -10,7 +10,7 @@ import struct
 from pathlib import Path
 from typing import NamedTuple
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 
 _TABLE = b"nat"
 _SET_REPLACE, _GET_INFO, _GET_ENTRIES = 64, 64, 65  # IPT_SO_…

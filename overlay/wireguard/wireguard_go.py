@@ -17,7 +17,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import closing, suppress
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 
 # The buffer size in bytes for each direction. The kernel doubles it to account for its own overhead.
 BUFFER = 4 << 20

@@ -7,7 +7,7 @@ import tarfile
 from importlib.machinery import BuiltinImporter, FrozenImporter
 from pathlib import Path
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
 _CAPABILITY_VERSION_3 = 0x20080522

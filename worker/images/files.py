@@ -5,8 +5,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from flota.base.c_library import libc
 from flota.base.files.durable_files import sync_directory, write_durably
-from flota.base.system_calls import libc
 from flota.worker.images.errors import FULL
 
 # Bytes by which a file can still grow on a full disk.

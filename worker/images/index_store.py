@@ -16,7 +16,7 @@ from typing import ParamSpec, TypeVar
 import structlog
 
 from flota.base.background import to_the_end
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 from flota.base.wall_time import wall_time
 from flota.rpc.errors import Internal
 from flota.worker.images.archives import FoundImage

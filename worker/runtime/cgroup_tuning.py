@@ -20,7 +20,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 
 _SINCE = (6, 18)
 _OPTION = "favordynmods"

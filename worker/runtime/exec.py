@@ -32,9 +32,9 @@ from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
 from flota.base.backoff import Backoff
+from flota.base.c_library import libc
 from flota.base.pipe import Pipe
 from flota.base.processes import other_processes, programs
-from flota.base.system_calls import libc
 from flota.worker.runtime import console_socket, process_tree, processes
 from flota.worker.runtime.container import ContainerError
 

@@ -18,8 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
+from flota.base.c_library import checked, libc
 from flota.base.processes import blocking_programs
-from flota.base.system_calls import checked, libc
 from flota.base.threads import Threads
 
 MS_RDONLY = 1

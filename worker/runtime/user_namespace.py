@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 from flota.overlay.kernel.namespaces import USERS
 from flota.v1.process_pb2 import SubordinateIds
 from flota.worker.runtime import mounts

@@ -12,7 +12,7 @@ import struct
 import threading
 from dataclasses import dataclass, field
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 from flota.worker.volumes.transfer import system
 
 libc.fanotify_mark.argtypes = [ctypes.c_int, ctypes.c_uint, ctypes.c_uint64, ctypes.c_int, ctypes.c_char_p]

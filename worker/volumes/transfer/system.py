@@ -5,7 +5,7 @@ import errno
 import os
 from pathlib import Path
 
-from flota.base.system_calls import checked, libc
+from flota.base.c_library import checked, libc
 
 libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
 libc.sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
