@@ -140,7 +140,7 @@ class Manager:
         self._router = LeaderRouter(Identity(Path(config.identity_directory)), partial(until_migrated, self.store))
         self._transport = RaftTransport(config.node_id, self._channel)
         self._membership = MembershipServicer(self._feature_level)
-        self._clock, self._rng = clock, rng
+        self._clock = clock
         self._loop_health = LoopHealth()
         self._node_calls = NodeCalls(self.store)
         self._dispatcher = Dispatcher(

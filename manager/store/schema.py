@@ -427,15 +427,3 @@ def wrap(obj: StoreObject) -> Object:
 def wrap_into(envelope: Object, obj: StoreObject) -> None:
     """Like `wrap`, for a field of another message, whose constructor would copy the object a second time."""
     getattr(envelope, word_of(obj)).CopyFrom(obj)
-
-
-def unwrap(envelope: Object) -> StoreObject:
-    """Take the object out of its envelope.
-
-    Raises ValueError for an empty envelope (or one of a kind this version does not know).
-    """
-    word = envelope.WhichOneof("kind")
-    if word is None:
-        raise ValueError("an object of a kind this version does not know")
-    obj: StoreObject = getattr(envelope, word)
-    return obj

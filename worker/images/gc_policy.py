@@ -75,11 +75,6 @@ class Needed:
     by_id: Collection[str] = ()
 
 
-def choose(index: Index, held: Collection[str], rules: Rules, disk: Disk, now: float) -> list[str]:
-    """Return the IDs of the images that `garbage` selects."""
-    return garbage(index, held, {}, rules, disk, now).images
-
-
 def garbage(
     index: Index, held: Collection[str], mounts: Mapping[str, CacheMount], rules: Rules, disk: Disk, now: float
 ) -> Garbage:

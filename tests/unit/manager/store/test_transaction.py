@@ -7,10 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flota.manager.store import LocalProposer, Store
-from flota.manager.store.schema import unwrap
 from flota.specs.ownership import STACK
 from flota.v1.objects_pb2 import Config
-from flota.v1.store_pb2 import Object
 from tests.simulation.virtual_time import run
 
 IDS, STACKS = ("a1", "a2", "b1"), ("shop", "blog")
@@ -73,11 +71,9 @@ async def test_one_transaction_can_remove_an_object_and_give_its_name_to_another
     assert store.configs.by_name("site").id == "new"
 
 
-def test_an_unknown_kind_can_be_neither_watched_nor_unwrapped():
+def test_an_unknown_kind_cannot_be_watched():
     with pytest.raises(ValueError, match="cannot watch"):
         Store().watch("tasks")
-    with pytest.raises(ValueError, match="does not know"):
-        unwrap(Object())
 
 
 async def test_a_watch_resumes_in_the_middle_of_packed_events(monkeypatch):

@@ -1,5 +1,6 @@
 """Which images garbage collection removes."""
 
+from collections.abc import Collection
 from dataclasses import replace
 
 import pytest
@@ -10,7 +11,6 @@ from flota.worker.images.gc_policy import (
     Garbage,
     Needed,
     Rules,
-    choose,
     freed,
     garbage,
     irreplaceable,
@@ -28,6 +28,10 @@ IMAGES = {
     "loaded": ImageRecord(tags=frozenset({"app:1"}), layers=("d",), used=0.0),
 }
 INDEX = Index(IMAGES, LAYERS)
+
+
+def choose(index: Index, held: Collection[str], rules: Rules, disk: Disk, now: float) -> list[str]:
+    return garbage(index, held, {}, rules, disk, now).images
 
 
 def test_old_images_are_collected_unless_in_use_or_irreplaceable() -> None:
