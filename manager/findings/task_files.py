@@ -7,9 +7,11 @@ from itertools import chain, islice
 from flota.manager.findings.change import Change
 from flota.manager.homes.preflight.bind_sources import TIMEOUT, CheckTask
 from flota.manager.store import ReadTables
+from flota.model.features import KEPT_DATA, supports
 from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.errors import FlotaError
 from flota.specs.findings import Finding, Severity
+from flota.specs.node_names import node_name
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job, is_outdated
 from flota.specs.volumes.image_volumes import ending_volumes
@@ -71,6 +73,8 @@ async def _writes(node: Node, task: Task, check: CheckTask | None) -> list[Findi
         except (FlotaError, TimeoutError):
             findings.append(Finding("could not check for recent writes to shipped files"))
     for target in sorted(targets):
-        text = f"a task has written to its copy of {target}, and those writes end with it"
-        findings.append(Finding(text, Severity.DATA_LOSS, remedy=_REMEDY))
+        text = f"a task has written to its copy of {target}, and its replacement starts without those files"
+        if supports(node, KEPT_DATA):
+            text += f"; {node_name(node)} saves them in a volume {name}.saved-TIME"
+        findings.append(Finding(text, Severity.DATA_LOSS, remedy="if they are data, mount a named volume there"))
     return [finding.but(service=name, key="volumes") for finding in findings]

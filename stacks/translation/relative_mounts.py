@@ -214,7 +214,7 @@ def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> str:
 
 def _own_copy(bind: _Bind, ignored: str) -> Finding:
     severity = Severity.HINT if bind.path.is_file() and is_configuration(bind.path) else Severity.NOTE
-    effect = "end with the task (add :ro, or keep data in a named volume)"
+    effect = "do not reach the next task (add :ro, or keep data in a named volume)"
     text = f"each task gets its own copy of {bind.shown}, so writes to {bind.entry['target']} {effect}"
     summary = f"each task gets its own copy of these paths, so writes {effect}"
     if ignored:

@@ -9,6 +9,7 @@ monitor it.
 
 import asyncio
 import copy
+import os
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -248,6 +249,8 @@ class Maker:
                 ) from None
         if writes and account.uid:
             await to_the_end(asyncio.to_thread(project_mounts.give_files, part, account, users))
+            # After a reboot, this time tells those copies from the program's writes (written_copies.py).
+            await in_thread(os.utime, own)
         return mount_config.directory(mount, str(part), read_only=not writes)
 
     def _is_replacing_files(self, container: Container, paths: ContainerPaths, mount: Mount) -> bool:

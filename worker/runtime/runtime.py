@@ -56,6 +56,7 @@ from flota.worker.runtime import (
     stale_sockets,
     start_failures,
     user_namespace,
+    written_copies,
 )
 from flota.worker.runtime.capabilities import effective
 from flota.worker.runtime.cgroups import Cgroups
@@ -309,6 +310,10 @@ class Runtime:
     def has_written(self, container_id: str, number: int) -> bool:
         """Whether the container has changed files in its image mount with this index. Blocks."""
         return project_mounts.has_writes(self._directories.paths(container_id), number)
+
+    async def save_writes(self, task: Task, number: int) -> None:
+        """Save an ended task's writes to its image mount with this index. Raises ContainerError, OSError."""
+        await written_copies.save(task, number, self._directories.paths(task.id), self.volumes)
 
     def holds_files(self, directory: str) -> bool:
         """Whether a directory of `ContainerStatus.kept_volumes` holds files. Blocks. Raises OSError, BadContainer."""

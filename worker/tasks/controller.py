@@ -82,7 +82,7 @@ from flota.worker.tasks.state_machine import (
 )
 from flota.worker.tasks.status import StatusTracker, TaskFacts
 from flota.worker.tasks.teardown import STUCK, Teardown
-from flota.worker.tasks.written_files import following_writes, unless_files_are_lost
+from flota.worker.tasks.written_files import following_writes, save_writes, unless_files_are_lost
 
 _log = structlog.get_logger("tasks")
 
@@ -333,6 +333,9 @@ class Controller:
             await self._teardown.leave_networks()
         else:
             outcome = await self._live_with_lease()
+            if self.task.desired_state == _REMOVE:
+                # `stack rm --volumes` looks for the stack's volumes as soon as its tasks have ended.
+                await save_writes(self.task, self._parts.containers)
             await self._report_end(await unless_files_are_lost(outcome, self.task, self._parts.containers))
         await self._clean_up()
 
@@ -599,6 +602,7 @@ class Controller:
         """Remove the container, and archive its log when the managers delete the task."""
         await self._owner.recorded()
         await self.volumes.save_requested()
+        await save_writes(self.task, self._parts.containers)
         if not self._removed.is_set() and self.task.desired_state != _REMOVE:
             await self._teardown.clean_up(keep=True)
             self.cleared.set()

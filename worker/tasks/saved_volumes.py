@@ -3,7 +3,6 @@
 See docs/reference/image-volumes.md.
 """
 
-import zlib
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,7 +10,6 @@ from dataclasses import dataclass
 import structlog
 
 from flota.model.volumes.kept_files import NAMED
-from flota.model.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.image_volumes import ending_volumes, is_disposable
 from flota.v1.objects_pb2 import Task
@@ -21,6 +19,7 @@ from flota.worker.images.errors import ImageNotFound
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.image_volumes import is_kept
 from flota.worker.tasks.dependencies import TaskDependencies
+from flota.worker.volumes.saved import labels_for, name_for
 
 _log = structlog.get_logger("tasks")
 
@@ -53,13 +52,9 @@ class TaskVolumes:
         if directory.startswith(NAMED):
             return True
         container, ended_at = self.status.container, self.status.timestamp
-        # A second attempt must get the same name.
-        suffix = f"{ended_at.ToDatetime():%Y%m%d-%H%M%S}-{zlib.crc32(directory.encode()) & 0xFFFF:04x}"
-        name = f"{self.task.service_annotations.name}.saved-{suffix}"
-        labels = {SAVED_PATH: path}
-        if expires:
-            began_at = container.started_at if container.HasField("started_at") else ended_at
-            labels[SAVED_RUN_TIME] = str(max(0, ended_at.seconds - began_at.seconds))
+        began_at = container.started_at if container.HasField("started_at") else ended_at
+        name = name_for(self.task, ended_at.ToDatetime(), directory)
+        labels = labels_for(self.task, path, ended_at.seconds - began_at.seconds if expires else None)
         return await self.parts.containers.save_volume(directory, name, labels, is_held=path in container.kept_volumes)
 
     async def save_requested(self) -> None:

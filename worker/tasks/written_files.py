@@ -1,15 +1,19 @@
-"""Notices the writes that end with a task: to its copies of shipped files, and in place of a volume that it lacks."""
+"""Handles the writes that no later task gets: to copies of shipped files, and in place of a missing volume."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
+import structlog
+
 from flota.base.background import cancel
-from flota.model.task_states import is_release
+from flota.model.task_states import is_release, is_replica
 from flota.v1.objects_pb2 import Task
+from flota.worker.runtime.container import ContainerError
 from flota.worker.tasks.dependencies import Containers
 from flota.worker.tasks.state_machine import COMPLETE, FAILED, Outcome
 
+_log = structlog.get_logger("tasks")
 # Seconds between checks. The interval doubles, because a check may read the status of every file.
 _FIRST_INTERVAL, _MAX_INTERVAL = 2.0, 60.0
 
@@ -34,6 +38,19 @@ async def following_writes(task: Task, containers: Containers, report: Callable[
         yield
     finally:
         await cancel(following)
+
+
+async def save_writes(task: Task, containers: Containers) -> None:
+    """Save what a replica has written to its image mounts. Call it between its program's end and its removal."""
+    if not task.service_id or not is_replica(task) or task.HasField("job_iteration"):
+        return
+    for index, mount in enumerate(task.spec.container.mounts):
+        try:
+            if mount.image_writable:
+                await containers.save_writes(task, index)
+        except (ContainerError, OSError) as error:
+            # On a full disk, only the removal of the container makes room.
+            _log.error("cannot save a task's writes", task=task.id, mount=mount.target, reason=str(error))
 
 
 async def unless_files_are_lost(outcome: Outcome, task: Task, containers: Containers) -> Outcome:

@@ -5,15 +5,19 @@ See docs/reference/image-volumes.md.
 
 import asyncio
 import errno
+import zlib
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 
 from flota.base.files.durable_files import sync_directory
 from flota.base.files.path_checks import exists
 from flota.model.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
 from flota.rpc.errors import FlotaError
+from flota.specs.ownership import STACK
 from flota.specs.volumes.kept_names import service_of_saved
+from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime import mounts
 from flota.worker.volumes.filling import copy_up
@@ -21,6 +25,21 @@ from flota.worker.volumes.store import Volumes
 
 # How many earlier volumes stay beside the latest one.
 _EARLIER = 2
+
+
+def name_for(task: Task, time: datetime, directory: str) -> str:
+    """Return the name of the volume for a directory of the task. A second attempt must give the same arguments."""
+    return f"{task.service_annotations.name}.saved-{time:%Y%m%d-%H%M%S}-{zlib.crc32(directory.encode()) & 0xFFFF:04x}"
+
+
+def labels_for(task: Task, path: str, run_time: int | None) -> dict[str, str]:
+    """Return that volume's labels. Without the seconds that the task ran, no later volume replaces it."""
+    labels = {SAVED_PATH: path}
+    if run_time is not None:
+        labels[SAVED_RUN_TIME] = str(max(0, run_time))
+    if stack := task.service_annotations.labels.get(STACK):
+        labels[STACK] = stack
+    return labels
 
 
 async def save(volumes: Volumes, data: Path, name: str, labels: Mapping[str, str]) -> None:

@@ -257,7 +257,7 @@ def written_copies(view: View, service: Service) -> Findings:
         return
     name = service.spec.annotations.name
     for path in sorted({path for status in _running(view, service) for path in status.written_paths}):
-        text = f"service {name} has written to its copy of {path}: an update, a crash or a drain loses those files"
+        text = f"service {name} has written to its copy of {path}: its next task starts without those files"
         yield ANONYMOUS.problem(service, text, "save them with `flota cp`, and keep them in a named volume", part=path)
 
 

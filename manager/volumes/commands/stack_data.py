@@ -23,11 +23,12 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.node_names import node_name
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.versions import full_name, name_of
+from flota.specs.volumes.kept_names import service_of_saved
 from flota.stacks.versions import is_generated
 from flota.v1.local_pb2 import ListVolumesRequest, ListVolumesResponse, RemoveVolumeRequest, RemoveVolumeResponse
 from flota.v1.objects_pb2 import Node
 from flota.v1.stack_pb2 import Stack
-from flota.v1.types_pb2 import Volume
+from flota.v1.types_pb2 import NodeState, Volume
 from flota.v1.volumes_pb2 import RemoveStackVolumesResponse
 
 _SERVICE = "/flota.v1.Agent/"
@@ -81,21 +82,23 @@ class StackData:
         return answer
 
     async def _candidates(self, node: Node, mounts: Mounts, turns: asyncio.Semaphore) -> list[_Found]:
-        """Ask a node for the volumes that may be the stack's. Its report has no users, and may have no labels."""
-        reported = [
-            volume
-            for volume in node.description.volumes
-            if volume.labels.get(STACK) == self.stack or _declarations(mounts, _original(volume))
-        ]
-        if not reported:
+        """Ask a node for the volumes that may be the stack's. Its report lacks users and new volumes."""
+
+        def candidates(volumes: Iterable[Volume]) -> list[Volume]:
+            return [
+                one for one in volumes if one.labels.get(STACK) == self.stack or _declarations(mounts, _original(one))
+            ]
+
+        reported = candidates(node.description.volumes)
+        if not reported and node.status.state == NodeState.NODE_STATE_DOWN:
             return []
-        request = ListVolumesRequest(names=[volume.name for volume in reported])
         try:
             async with turns, asyncio.timeout(_ANSWER_TIMEOUT):
+                request = ListVolumesRequest()
                 answer = await self.nodes.ask(node.id, f"{_SERVICE}ListVolumes", request, ListVolumesResponse)
         except (FlotaError, TimeoutError) as error:
             return [_Found(node, volume, str(error) or "the node does not answer") for volume in reported]
-        return [_Found(node, volume) for volume in answer.volumes]
+        return [_Found(node, volume) for volume in candidates(answer.volumes)]
 
     async def _select(
         self, found: Iterable[_Found], mounts: Mounts, answer: RemoveStackVolumesResponse
@@ -129,7 +132,8 @@ class StackData:
             return "an admin has made it outside the stack, and shares it"
         # A template also matches names to which it has never expanded.
         hostnames = {node.description.hostname for node in self.store.nodes}
-        if name not in mounts and not (label and any(matches(source, name, hostnames) for source in mounts)):
+        is_made_by_task = service_of_saved(name) or any(matches(source, name, hostnames) for source in mounts)
+        if name not in mounts and not (label and is_made_by_task):
             return f"no recorded deploy has mounted it (to remove it: flota volume rm {shell_words(volume.name)})"
         if not label and not may_change(self.caller, stack_by_prefix(name, stacks)):
             return f"it was made outside the stack, and user {self.caller.user} may not remove it"

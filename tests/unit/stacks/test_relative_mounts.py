@@ -92,7 +92,7 @@ def test_only_writable_shipped_files_cause_a_warning() -> None:
     write("a")
     reading, writing = stack_with("./a:/a:ro"), stack_with("./a:/a")
     assert reading.warnings == []
-    assert "writes to /a end with the task" in writing.warnings[0]
+    assert "writes to /a do not reach the next task" in writing.warnings[0]
 
 
 @pytest.mark.parametrize(

@@ -112,6 +112,9 @@ class Node:
 
     # The directories of VOLUMEs.
 
+    async def save_writes(self, task: Task, number: int) -> None:
+        """Do nothing: the fake has no files."""
+
     def holds_files(self, directory: str) -> bool:
         return directory in self.with_files
 

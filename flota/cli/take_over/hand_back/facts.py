@@ -15,7 +15,7 @@ from flota.cli.take_over.mounts import users_of
 from flota.model.task_states import is_terminal
 from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.ownership import STACK
-from flota.specs.volumes.kept_names import original_of
+from flota.specs.volumes.kept_names import original_of, service_of_saved
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
@@ -129,7 +129,7 @@ class Facts:
         reported = (volume for node in self.nodes for volume in node.description.volumes)
         labelled = (volume for volume in reported if volume.labels.get(STACK) == self.project)
         names = {volume.name for volume in labelled if not (volume.options or ANONYMOUS in volume.labels)}
-        return sorted(name for name in names if name not in self.origins and not original_of(name))
+        return sorted(name for name in names - set(self.origins) if not (original_of(name) or service_of_saved(name)))
 
     @property
     def missing(self) -> list[str]:

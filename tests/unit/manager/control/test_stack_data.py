@@ -46,7 +46,7 @@ class World:
             worker.volumes = Volumes(folder / name)
 
     async def ask(self, node_id, method, request, response_type):
-        if node_id in self.down:
+        if node_id in self.down or node_id not in self.workers:
             raise Unavailable(f"node {node_id} is down")
         answer = await getattr(self.workers[node_id], method.rpartition("/")[2])(request, None)
         await self.report(node_id)
