@@ -59,6 +59,8 @@ async def _check_data_kept(tx: Transaction, request: CheckChangesRequest, change
     # A rollback is never refused, and a service that replaces one of Docker's stays as it is.
     if any(one.update_service.rollback or one.create_service.defers_ports for one in request.changes):
         return
+    if any(one.update_service.goes_back or one.create_service.goes_back for one in request.changes):
+        return
     declared = {_name(tx, call) for one in request.changes for call in (one.create_service, one.update_service)}
     of_stack = tx.services.by("stack", request.deployed_stack) if request.deployed_stack else ()
     lost = lost_writers.undeclared(of_stack, declared)

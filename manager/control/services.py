@@ -2,7 +2,7 @@
 
 import asyncio
 import copy
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from flota.manager.access.permissions import may_change, stack_of
@@ -194,6 +194,8 @@ async def findings_of(
         findings += map(Finding, rollback_warnings(tx, change.after))
     if change.before is not None and request is not None and request.rollback:
         findings += _of_kept_replica(tx, change.before, request.rollback_to)
+    if change.before is not None and request is not None and request.goes_back:
+        findings += keep_one_replica(tx, change.before, copy.deepcopy(request.spec))
     if change.after is not None and request is not None and not request.rollback:
         findings += ignored_login(request.spec, change.after.spec)
     return by_severity(findings)
@@ -220,7 +222,7 @@ def create_as_requested(
     tx: Transaction, op: Operation, request: CreateServiceRequest, spec: ServiceSpec, id: str = ""
 ) -> Service:
     """Carry out a CreateService request, whose checked spec is `spec`."""
-    with op.within_quota(tx):
+    with nullcontext() if request.goes_back else op.within_quota(tx):
         return services.create_service(
             tx,
             op,
@@ -243,8 +245,12 @@ def update_as_requested(
         note_service_rollback(tx, before.spec, service.spec)
         return service
     spec = spec_of("service", request)
-    _keep_replicas(find(tx.services, "service", request.service_id), spec)
-    with op.within_quota(tx):
+    stored = find(tx.services, "service", request.service_id)
+    _keep_replicas(stored, spec)
+    if request.goes_back:
+        spec = copy.deepcopy(spec)
+        keep_one_replica(tx, stored, spec)
+    with nullcontext() if request.goes_back else op.within_quota(tx):
         return services.update_service(
             tx,
             op,
@@ -252,6 +258,7 @@ def update_as_requested(
             spec,
             request.version,
             request.as_given,
+            origin=services.Origin.UNPASSED_VERSION if request.goes_back else services.Origin.REQUEST,
             explicit_monitors=request.explicit_monitors,
             is_clients_deploy=is_deploy,
             deployed=request.deployed_services,

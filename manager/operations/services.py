@@ -150,7 +150,7 @@ class Origin(Enum):
 
     # A user's request, or a loop that acts as a user would.
     REQUEST = auto()
-    # A service's rollback to a version that must first pass its release command or canary.
+    # A rollback to a version that must first pass its release command or canary, or that a large stack's client sends.
     UNPASSED_VERSION = auto()
     # A stack's files.
     FILES = auto()

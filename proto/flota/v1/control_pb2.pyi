@@ -678,12 +678,15 @@ class CreateServiceRequest(_message.Message):
     DEFERS_PORTS_FIELD_NUMBER: _builtins.int
     DEPLOYED_SERVICES_FIELD_NUMBER: _builtins.int
     AWAITS_FORMER_WRITER_FIELD_NUMBER: _builtins.int
+    GOES_BACK_FIELD_NUMBER: _builtins.int
     as_given: _builtins.bytes
     """From Docker's API: Service.as_given."""
     defers_ports: _builtins.bool
     """The service replaces one of Docker's, so its replicas keep their directories. If it is stopped: Service.defers_ports."""
     awaits_former_writer: _builtins.bool
     """The deploy is repeated after a refusal for a former writer, which its file may have. The service waits for that one."""
+    goes_back: _builtins.bool
+    """The rollback of a large stack sends the spec from a revision, so no quota and no rule for writers refuses it."""
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
@@ -698,10 +701,11 @@ class CreateServiceRequest(_message.Message):
         defers_ports: _builtins.bool = ...,
         deployed_services: _abc.Iterable[_builtins.str] | None = ...,
         awaits_former_writer: _builtins.bool = ...,
+        goes_back: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "awaits_former_writer", b"awaits_former_writer", "defers_ports", b"defers_ports", "deployed_services", b"deployed_services", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "awaits_former_writer", b"awaits_former_writer", "defers_ports", b"defers_ports", "deployed_services", b"deployed_services", "goes_back", b"goes_back", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -764,12 +768,15 @@ class UpdateServiceRequest(_message.Message):
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     EXPLICIT_MONITORS_FIELD_NUMBER: _builtins.int
     DEPLOYED_SERVICES_FIELD_NUMBER: _builtins.int
+    GOES_BACK_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     rollback: Global___UpdateServiceRequest.Rollback.ValueType
     rollback_to: _builtins.int
     """With ROLLBACK_PREVIOUS: the number of the revision to go back to; 0 = the previous one."""
     as_given: _builtins.bytes
     """From the Docker API: Service.as_given. If set, even an update that changes nothing is stored, as in Docker."""
+    goes_back: _builtins.bool
+    """As in CreateServiceRequest. The files in the image's VOLUME pass to any image, and the service keeps one replica."""
     @_builtins.property
     def version(self) -> _types_pb2.Version: ...
     @_builtins.property
@@ -793,10 +800,11 @@ class UpdateServiceRequest(_message.Message):
         as_given: _builtins.bytes = ...,
         explicit_monitors: _abc.Iterable[_builtins.str] | None = ...,
         deployed_services: _abc.Iterable[_builtins.str] | None = ...,
+        goes_back: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "deployed_services", b"deployed_services", "explicit_monitors", b"explicit_monitors", "rollback", b"rollback", "rollback_to", b"rollback_to", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "deployed_services", b"deployed_services", "explicit_monitors", b"explicit_monitors", "goes_back", b"goes_back", "rollback", b"rollback", "rollback_to", b"rollback_to", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -229,7 +229,20 @@ def test_a_rollback_keeps_one_replica_with_its_files(swarm, send, flota, command
     assert done.err.count("the rollback keeps one replica") == holds_files
 
 
-@pytest.mark.parametrize("client", ["flota"])
+@pytest.mark.parametrize("client", ["flota", "large"])
+def test_a_rollback_may_change_the_image_and_a_deploy_may_not(swarm, send, flota):
+    send("db: {image: 'db:1', deploy: {replicas: 2}}")
+    send("db: {image: 'db:2', deploy: {replicas: 1}}")
+    write_files(swarm, "shop_db")
+    assert "a new image does not take over" in send("db: {image: 'db:1'}").err
+    done = flota("stack", "rollback", "--to", "1", "--detach", "shop")
+    spec = swarm.cluster.service("shop_db").spec
+    assert (done.status, spec.task.container.image.partition("@")[0], spec.replicated.replicas) == (0, "db:1", 1)
+    assert "the rollback keeps one replica" in done.err
+    assert swarm.cluster.service("shop_db").went_back
+
+
+@pytest.mark.parametrize("client", ["flota", "large"])
 @pytest.mark.parametrize("holds_files", [True, False])
 def test_a_rollback_keeps_a_later_service_with_its_files(swarm, send, flota, holds_files):
     send("app: {image: app}")

@@ -47,7 +47,7 @@ from flota.v1.stack_pb2 import StackChange, StackEvent
 if TYPE_CHECKING:
     from flota.client.session import Session
     from flota.stacks.model import Stack, StackState
-    from flota.v1.objects_pb2 import Service
+    from flota.v1.objects_pb2 import Service, Task
 
 _VERBS = {planned.CREATE: "Create", planned.UPDATE: "Update", planned.REMOVE: "Remove"}
 
@@ -105,6 +105,8 @@ async def _plan(
             session.warn(warning)
     tasks = await tasks_of(session, [service.id for service in existing.services.values()])
     wanted = Counter(task.service_id for task in tasks if is_wanted(task))
+    if keep_objects:
+        await _hide_services_with_files(session, stack, existing, tasks)
     existing.tasks = {name: wanted[service.id] for name, service in existing.services.items()}
     networks = (await session.control.ListNetworks(api.ListNetworksRequest())).networks
     existing.all_networks = {network.id: network for network in networks}
@@ -128,8 +130,24 @@ async def _plan(
     changes = planned.deploy_changes(made, stack, detach=options.detach, source=options.source, deployed_by=who())
     if verdict.refusal:
         return made, changes, ("stack", stack.name, verdict.refusal)
+    for change in changes:
+        change.goes_back = keep_objects
     versions = {service.id: service.meta.version.index for service in existing.services.values()}
     return made, changes, await first_refusal(session, stack.name, changes, versions, is_deploy=not keep_objects)
+
+
+async def _hide_services_with_files(
+    session: Session, stack: Stack, existing: StackState, tasks: Sequence[Task]
+) -> None:
+    """Keep a rollback from removing the later services whose files in a VOLUME a prune would not delete either."""
+    with_files = {task.service_id for task in tasks if task.status.container.held_volumes}
+    for name in sorted(existing.services.keys() - {spec.annotations.name for spec in stack.services}):
+        if (id := existing.services[name].id) not in with_files:
+            continue
+        prune = StackChange(action=planned.REMOVE, kind="service", name=name, object_id=id)
+        if refusal := await first_refusal(session, stack.name, [prune], {}, is_deploy=True):
+            session.warn(f"the rollback keeps service {name}, because {refusal[2]}")
+            existing.services = {other: one for other, one in existing.services.items() if other != name}
 
 
 def _with_untrusted_commands(stack: Stack, existing: StackState) -> set[str]:
@@ -187,6 +205,8 @@ def _request(change: StackChange, version: int, is_deploy: bool) -> Any:
         request.version.index = version
     if (change.action, change.kind) == (planned.REMOVE, "service"):
         request.prunes = is_deploy
+    elif change.kind == "service":
+        request.goes_back = change.goes_back
     return request
 
 
