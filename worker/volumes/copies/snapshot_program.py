@@ -82,7 +82,11 @@ def _saved_index(snapshot: Path) -> Index | None:
 
 def _save_index(mirror: Mirror, snapshot: Path) -> None:
     """Fill the file INDEX if it exists, or remove it if no later helper may rely on the snapshot."""
-    if exists(path := snapshot.with_name(INDEX)):
+    path = snapshot.with_name(INDEX)
+    if mirror.clones:
+        # While a clone exists, each overwrite in the volume goes to a new block, which fragments a database's files.
+        path.unlink(missing_ok=True)
+    elif exists(path):
         try:
             # After a failed write, the snapshot would change once the kernel drops its pages.
             mirror.sync()

@@ -82,9 +82,9 @@ class TransferCalls:
         answer = MeasureVolumesResponse(free_bytes=free_bytes, free_files=free_files)
         with suppress(OSError):
             answer.has_reflinks = not states_only and has_reflinks(directory)
-        # A transfer deletes these snapshots if it needs their space. Clones may have no blocks of their own.
+        # A transfer deletes these snapshots if it needs their space.
         for size in idle_snapshots.sizes(directory).values():
-            answer.free_bytes += 0 if answer.has_reflinks else size.bytes
+            answer.free_bytes += size.bytes
             answer.free_files += size.files
         for name in names:
             for uses, local_name in ((answer.volumes, name), (answer.copies, copy_name(name))):

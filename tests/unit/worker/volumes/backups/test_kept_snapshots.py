@@ -24,7 +24,7 @@ from flota.worker.volumes.backups import kept_snapshots
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.copies import snapshot_program
 from flota.worker.volumes.store import Volume, Volumes
-from flota.worker.volumes.transfer import differ, frames, helper, system
+from flota.worker.volumes.transfer import differ, frames, helper, mirror, system
 from flota.worker.volumes.transfer.calls import TransferCalls
 from flota.worker.volumes.transfer.mirror import INDEX
 from tests.released.disks import HERE
@@ -134,6 +134,14 @@ async def test_a_change_that_keeps_size_and_mtime_reaches_each_target(node):
     shutil.copytree(former, node.data)
     write_keeping_mtime(node.data / "idle/file", "new")
     await node.back_up()
+
+
+@pytest.mark.needs("restic")
+@pytest.mark.parametrize("has_reflinks", [True, False])
+async def test_a_snapshot_that_shares_the_volumes_blocks_is_not_kept(node, monkeypatch, has_reflinks):
+    monkeypatch.setattr(mirror, "has_reflinks", lambda _: has_reflinks)
+    await node.back_up()
+    assert bool(node.kept()) != has_reflinks
 
 
 @pytest.mark.needs("restic")
