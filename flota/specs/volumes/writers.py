@@ -16,7 +16,10 @@ STOPS_FIRST = "stops first despite start-first, as its volume has one writer"
 _NOT_LASTING = (".Node.", ".Task.ID", ".Task.Name")
 _NOT_STORAGE = ("/dev/", "/proc/", "/run/", "/sys/", "/var/run/")
 # Files that describe the node. Compose files often mount them without `:ro`.
-_NODE_SETTINGS = ("/etc/localtime", "/etc/timezone", "/etc/machine-id", "/lib/modules")
+_NODE_SETTINGS = (
+    "/etc/group", "/etc/hostname", "/etc/hosts", "/etc/localtime", "/etc/machine-id", "/etc/os-release", "/etc/passwd",
+    "/etc/resolv.conf", "/etc/timezone", "/lib/modules",
+)  # fmt: skip
 _ON_EVERY_NODE = ("/", "/dev", "/proc", "/run", "/sys", "/var/run")
 
 

@@ -179,6 +179,8 @@ async def test_a_writer_takes_another_nodes_own_directory_only_if_the_user_says_
     time_of_the_swarm=(20, WRITER, cluster(spec__lost_after__duration=20)),
     reader=(15, READER),
     no_data=(15, service("db", "/var/run/docker.sock", "/dev/ttyUSB0", "/etc/localtime")),
+    files_of_the_node=(15, service("db", "/etc/hosts", "/etc/resolv.conf", "/etc/passwd")),
+    data_in_etc=(math.inf, service("db", "/etc/letsencrypt")),
     several_writers=(0, service("db", "/srv", replicas=2)),
 )
 def test_the_only_writer_of_a_bind_mount_waits_for_an_unreachable_node(expected, given):
