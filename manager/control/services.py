@@ -2,7 +2,7 @@
 
 import asyncio
 import copy
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
 from flota.manager.access.permissions import may_change, stack_of
@@ -222,7 +222,7 @@ def create_as_requested(
     tx: Transaction, op: Operation, request: CreateServiceRequest, spec: ServiceSpec, id: str = ""
 ) -> Service:
     """Carry out a CreateService request, whose checked spec is `spec`."""
-    with nullcontext() if request.goes_back else op.within_quota(tx):
+    with op.within_quota(tx):
         return services.create_service(
             tx,
             op,
@@ -250,7 +250,7 @@ def update_as_requested(
     if request.goes_back:
         spec = copy.deepcopy(spec)
         keep_one_replica(tx, stored, spec)
-    with nullcontext() if request.goes_back else op.within_quota(tx):
+    with op.within_quota(tx):
         return services.update_service(
             tx,
             op,

@@ -686,7 +686,9 @@ class CreateServiceRequest(_message.Message):
     awaits_former_writer: _builtins.bool
     """The deploy is repeated after a refusal for a former writer, which its file may have. The service waits for that one."""
     goes_back: _builtins.bool
-    """The rollback of a large stack sends the spec from a revision, so no quota and no rule for writers refuses it."""
+    """The rollback of a large stack sends the spec from a revision, so no rule for writers refuses it. A quota still
+    does, because only the client knows that this is a rollback.
+    """
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
