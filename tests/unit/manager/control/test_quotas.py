@@ -135,8 +135,8 @@ async def test_a_client_cannot_waive_its_quota_by_calling_a_change_a_rollback(sw
     request = api.CreateServiceRequest(goes_back=True)
     with over(4):
         await swarm.do("previews", create_as_requested, request, spec("pr-1_api", reserving(2), "pr-1"))
-    await swarm.do("previews", create_as_requested, request, spec("pr-1_api", reserving(1), "pr-1"))
-    assert await used_cpus(swarm) == 3
+    await update(swarm, reserving(1), goes_back=True)
+    assert await used_cpus(swarm) == 1
 
 
 async def test_a_one_off_task_counts_until_it_ends_and_a_debug_task_never(swarm):
