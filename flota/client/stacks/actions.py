@@ -175,7 +175,8 @@ async def _run(
     call: Call,
     without_leader: Callable[[], Awaitable[None]],
 ) -> None:
-    routes = [route for spec in stack.services for route in spec.routes]
+    served = (spec for spec in stack.services if spec.annotations.name not in stack.behind_traefik)
+    routes = [route for spec in served for route in spec.routes]
     existing = await services_of(session, stack.name) if routes else []
 
     async def check_hosts() -> None:
