@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from flota.base.files.complete_io import matching
+from flota.base.files.descriptors import Closing
 from flota.base.files.durable_files import sync_directory, write_durably
 from flota.base.files.format_versions import Unreadable, existing, json_text, read_json
 from flota.base.files.path_checks import exists
@@ -189,11 +190,8 @@ class Storage:
                 return
             if end.torn:
                 os.truncate(segment.path, end.good_bytes)
-                descriptor = os.open(segment.path, os.O_WRONLY)
-                try:
+                with Closing(os.open(segment.path, os.O_WRONLY)) as descriptor:
                     os.fsync(descriptor)
-                finally:
-                    os.close(descriptor)
         self._segments.append(segment)
 
     def _join(self, loaded: Loaded) -> None:

@@ -14,6 +14,7 @@ from ipaddress import ip_interface
 from pathlib import Path
 
 from flota.base.c_library import checked, libc
+from flota.base.files.descriptors import Closing
 
 # The path of the containers' user namespace, if any, relative to the run directory (worker/runtime/user_namespace.py).
 USERS = Path("users/namespace")
@@ -43,11 +44,8 @@ def enter(descriptor: int) -> None:
 @contextmanager
 def entered(namespace: Path, home: int) -> Iterator[None]:
     """Enter the bind-mounted `namespace` for the duration of the block, then return to `home`."""
-    descriptor = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)) as descriptor:
         enter(descriptor)
-    finally:
-        os.close(descriptor)
     try:
         yield
     finally:
@@ -101,11 +99,8 @@ def _enter_new(users: Path) -> None:
         assert process.stderr is not None
         if not process.stdout.readline():
             raise OSError(f"no network namespace could be made: {process.stderr.read().decode(errors='replace')}")
-        made = os.open(f"/proc/{process.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with Closing(os.open(f"/proc/{process.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)) as made:
             enter(made)
-        finally:
-            os.close(made)
 
 
 def forget(path: Path) -> None:

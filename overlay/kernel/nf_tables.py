@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 
+from flota.base.files.descriptors import Closing
 from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel import namespaces
 from flota.overlay.kernel.nft_messages import HEADER, transaction
@@ -36,11 +37,8 @@ def closer(user: str) -> ThreadPoolExecutor:
 
 def _go_home() -> None:
     """Move a new pool thread to the node's namespace. An inherited task namespace would live as long as the thread."""
-    home = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)) as home:
         namespaces.enter(home)
-    finally:
-        os.close(home)
 
 
 class Connection:

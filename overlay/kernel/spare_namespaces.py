@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from flota.base.files.descriptors import Closing
 from flota.overlay.kernel import namespaces
 from flota.overlay.kernel.links import link_up
 from flota.overlay.kernel.netlink import RouteSocket
@@ -39,11 +40,8 @@ class SpareNamespaces:
         if not self._ready:
             yield None
             return
-        descriptor = self._ready.pop()
-        try:
+        with Closing(self._ready.pop()) as descriptor:
             yield descriptor
-        finally:
-            os.close(descriptor)
 
     def close(self) -> None:
         """Release all spare namespaces."""

@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 
 from flota.base.files import small_files
+from flota.base.files.descriptors import Closing
 from flota.base.files.format_versions import message_bytes, parse_message
 from flota.model.networks.mac_addresses import mac_of
 from flota.model.networks.network_options import keeps_apart
@@ -316,16 +317,13 @@ def leftovers(run_directory: Path) -> tuple[set[str], set[str]]:
 
 
 def _plug(task_id: str, plans: Sequence[InterfacePlan], segments: Mapping[str, Segment], underlay: Underlay) -> None:
-    here = namespaces.current()
-    try:
+    with Closing(namespaces.current()) as here:
         for one in plans:
             if one.lan is not None:
                 lan.plug(one.lan, one.name, one.mac, here, underlay.home)
             else:
                 segments[one.network_id].plug(task_id, one.name, one.mac, one.mtu, here, apart=one.apart)
                 segments[one.network_id].bind(task_id, one.addresses, here, is_router=one.is_router)
-    finally:
-        os.close(here)
 
 
 def _configure(routes: netlink.RouteSocket, one: InterfacePlan) -> None:

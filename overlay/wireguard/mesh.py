@@ -24,6 +24,7 @@ from pathlib import Path
 
 import structlog
 
+from flota.base.files.descriptors import Closing
 from flota.base.processes.port_holders import is_bound
 from flota.base.wall_time import wall_time
 from flota.overlay.addresses import VXLAN_OVERHEAD, version_of
@@ -233,26 +234,18 @@ class Tunnels:
 
     def _add_device(self, key: OwnKey, found: str) -> None:
         name, address = self._name(key), tunnel_address(self._address, key.generation)
-        descriptor = os.open(self.namespace, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            with RouteSocket() as node:
-                target_namespace = ("IFLA_NET_NS_FD", descriptor)
-                named = [("IFLA_IFNAME", name), ("IFLA_MTU", self._mtu)]
-                if found == KERNEL:
-                    node.send(
-                        [
-                            new_link(
-                                f"WireGuard device {name}", [*named, target_namespace, kind("wireguard", [])], up=False
-                            )
-                        ]
-                    )
-                else:
-                    self._programs.start(name)
-                    what = f"WireGuard device {name}"
-                    node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[*named])])
-                    node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[named[0], target_namespace])])
-        finally:
-            os.close(descriptor)
+        with Closing(os.open(self.namespace, os.O_RDONLY | os.O_CLOEXEC)) as descriptor, RouteSocket() as node:
+            target_namespace = ("IFLA_NET_NS_FD", descriptor)
+            named = [("IFLA_IFNAME", name), ("IFLA_MTU", self._mtu)]
+            if found == KERNEL:
+                node.send(
+                    [new_link(f"WireGuard device {name}", [*named, target_namespace, kind("wireguard", [])], up=False)]
+                )
+            else:
+                self._programs.start(name)
+                what = f"WireGuard device {name}"
+                node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[*named])])
+                node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[named[0], target_namespace])])
         with namespaces.entered(self.namespace, self._home), RouteSocket() as routes:
             index = routes.link(name) or 0
             routes.send([address_on(index, f"{address}/128", name), link_up(index, name)])

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 
 from flota.base.c_library import checked, libc
+from flota.base.files.descriptors import Closing
 
 # The buffer size in bytes for each direction. The kernel doubles it to account for its own overhead.
 BUFFER = 4 << 20
@@ -42,15 +43,12 @@ def steer(device: str) -> None:
     processors = os.cpu_count() or 1
     if processors == 1:
         return
-    sysfs = _mounted_sysfs()
-    try:
+    with Closing(_mounted_sysfs()) as sysfs:
         queue = os.open(f"class/net/{device}/queues/rx-0/rps_cpus", os.O_WRONLY | os.O_CLOEXEC, dir_fd=sysfs)
         try:
             os.write(queue, cpu_mask(processors).encode())
         finally:
             os.close(queue)
-    finally:
-        os.close(sysfs)
 
 
 def cpu_mask(processors: int) -> str:
@@ -62,27 +60,21 @@ def cpu_mask(processors: int) -> str:
 
 def _sockets(pid: int) -> Iterator[socket.socket]:
     """Yield duplicates of another process's sockets."""
-    process = os.pidfd_open(pid)
-    try:
+    with Closing(os.pidfd_open(pid)) as process:
         for name in os.listdir(f"/proc/{pid}/fd"):
             # The descriptor may have been closed in the meantime.
             with suppress(FileNotFoundError):
                 if os.readlink(f"/proc/{pid}/fd/{name}").startswith("socket:"):
                     ours = _call(f"socket of process {pid}", _SYS_PIDFD_GETFD, process, int(name), 0)
                     yield socket.socket(fileno=ours)
-    finally:
-        os.close(process)
 
 
 def _mounted_sysfs() -> int:
     """Return a descriptor of sysfs as seen from the calling thread's network namespace."""
     what = "mount of sysfs"
-    context = _call(what, _SYS_FSOPEN, b"sysfs", _FSOPEN_CLOEXEC)
-    try:
+    with Closing(_call(what, _SYS_FSOPEN, b"sysfs", _FSOPEN_CLOEXEC)) as context:
         _call(what, _SYS_FSCONFIG, context, _FSCONFIG_CMD_CREATE, None, None, 0)
         return _call(what, _SYS_FSMOUNT, context, _FSMOUNT_CLOEXEC, 0)
-    finally:
-        os.close(context)
 
 
 def _call(what: str, number: int, *arguments: bytes | int | None) -> int:

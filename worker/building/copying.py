@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
 from flota.specs.dockerfile.modes import octal_mode, parse_mode
 from flota.worker.building import archives
 from flota.worker.building.sources import Entry, Source, attributes_of
@@ -80,11 +81,8 @@ def copy_parents(image: Path, root: Path, sources: Iterable[Source], destination
             if (image / parent).is_symlink() or not (image / parent).is_dir():
                 break
             (root / parent).mkdir()
-            original = os.open(image / parent, os.O_RDONLY | os.O_DIRECTORY)
-            try:
+            with Closing(os.open(image / parent, os.O_RDONLY | os.O_DIRECTORY)) as original:
                 copy_attributes(original, str(root / parent))
-            finally:
-                os.close(original)
 
 
 class Copier:

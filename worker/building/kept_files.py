@@ -13,6 +13,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
 from flota.base.files.fingerprints import fingerprint
 from flota.v1.local_pb2 import BuildImageRequest
 from flota.worker.images.attributes import set_time
@@ -32,13 +33,12 @@ class KeptFiles:
 
     def restore(self, files: Iterable[BuildImageRequest.UnchangedFiles.File], context: Path) -> int:
         """Link files into the existing directories of a context, and return their size."""
-        kept = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with (
+            Closing(os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)) as kept,
             # The thread stays chrooted, so it is used only once.
-            with ThreadPoolExecutor(1, "restore") as thread:
-                return thread.submit(self._link, files, kept, context).result()
-        finally:
-            os.close(kept)
+            ThreadPoolExecutor(1, "restore") as thread,
+        ):
+            return thread.submit(self._link, files, kept, context).result()
 
     def _link(self, files: Iterable[BuildImageRequest.UnchangedFiles.File], kept: int, context: Path) -> int:
         times: dict[str, int] = {}

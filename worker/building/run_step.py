@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from flota.base.background import cancel, in_thread, to_the_end
+from flota.base.files.descriptors import Closing
 from flota.model.error_reasons import Reason
 from flota.model.networks.network_options import BRIDGE, HOST, NONE
 from flota.rpc.errors import ResourceExhausted
@@ -280,8 +281,7 @@ async def forwarded_agent(agent: str, directory: Path, mount: RunMount) -> Async
         task.add_done_callback(conversations.discard)
 
     # Use a short path via a descriptor, because a socket path is limited to 107 bytes.
-    short = os.open(directory, os.O_PATH | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(directory, os.O_PATH | os.O_CLOEXEC)) as short:
         server = await asyncio.start_unix_server(begin, f"/proc/self/fd/{short}/agent")
         try:
             await in_thread(os.chown, directory / "agent", mount.uid, mount.gid)
@@ -290,5 +290,3 @@ async def forwarded_agent(agent: str, directory: Path, mount: RunMount) -> Async
         finally:
             server.close()
             await cancel(*conversations)
-    finally:
-        os.close(short)

@@ -18,6 +18,7 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from flota.base.background import cancel
+from flota.base.files.descriptors import Closing
 from flota.base.pipe import Pipe
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.objects_pb2 import Task
@@ -293,9 +294,5 @@ def _sockets_of(pid: int) -> set[str]:
 def _resize(fifo: Path, size: TerminalSize) -> None:
     if not size.rows or not size.columns:
         return
-    with suppress(OSError):
-        descriptor = os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-        try:
-            os.write(descriptor, f"1 {min(size.rows, 0xFFFF)} {min(size.columns, 0xFFFF)}\n".encode())
-        finally:
-            os.close(descriptor)
+    with suppress(OSError), Closing(os.open(fifo, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)) as descriptor:
+        os.write(descriptor, f"1 {min(size.rows, 0xFFFF)} {min(size.columns, 0xFFFF)}\n".encode())

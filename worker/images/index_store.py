@@ -17,6 +17,7 @@ import structlog
 
 from flota.base.background import to_the_end
 from flota.base.c_library import checked, libc
+from flota.base.files.descriptors import Closing
 from flota.base.wall_time import wall_time
 from flota.rpc.errors import Internal
 from flota.worker.images.archives import FoundImage
@@ -205,8 +206,5 @@ class IndexStore:
 
 def _sync(directory: Path) -> None:
     """Wait until the file system has written everything to the disk."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
         checked(libc.syncfs(descriptor), path=directory)
-    finally:
-        os.close(descriptor)

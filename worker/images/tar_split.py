@@ -23,6 +23,7 @@ from typing import BinaryIO, NamedTuple
 from zlib_ng import zlib_ng
 
 from flota.base.files.complete_io import read_at
+from flota.base.files.descriptors import Closing
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.images.chroot_thread import confined
 
@@ -155,8 +156,7 @@ def _parts(file: BinaryIO, start: int) -> Iterator[bytes]:
 
 
 def _content(path: str, offset: int, size: int) -> Iterator[bytes]:
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NOATIME)
-    try:
+    with Closing(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NOATIME)) as descriptor:
         while size:
             part = read_at(descriptor, min(size, _CHUNK), offset)
             if not part:
@@ -165,8 +165,6 @@ def _content(path: str, offset: int, size: int) -> Iterator[bytes]:
             yield part
             offset += len(part)
             size -= len(part)
-    finally:
-        os.close(descriptor)
 
 
 class _Reader:

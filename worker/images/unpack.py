@@ -29,6 +29,7 @@ from pathlib import Path
 from queue import Queue
 from typing import Any, BinaryIO, TypeVar
 
+from flota.base.files.descriptors import Closing
 from flota.base.files.tars import BoundedTar, HeaderTooLarge, check_path
 from flota.worker.files.overlayfs import OPAQUE, find_below
 from flota.worker.images import tar_split
@@ -244,12 +245,9 @@ class Unpacker:
         if entry.isdir():
             self._make_directory(entry, path)
         elif entry.isreg():
-            descriptor = self._place(path, lambda: os.open(path, _NEW_FILE, mode & 0o777))
-            try:
+            with Closing(self._place(path, lambda: os.open(path, _NEW_FILE, mode & 0o777))) as descriptor:
                 self._fill(descriptor, entry, path)
                 self._set_attributes(descriptor, entry)
-            finally:
-                os.close(descriptor)
         elif entry.issym():
             self._place(path, lambda: os.symlink(entry.linkname, path))
             self._set_attributes(path, entry)

@@ -13,7 +13,6 @@ The option belongs to the single cgroup v2 tree, even if that is not mounted. It
 namespace.
 """
 
-import os
 import re
 from collections.abc import Set
 from pathlib import Path
@@ -21,6 +20,7 @@ from pathlib import Path
 import structlog
 
 from flota.base.c_library import checked, libc
+from flota.base.files.descriptors import Closing
 
 _SINCE = (6, 18)
 _OPTION = "favordynmods"
@@ -57,13 +57,10 @@ def free(proc: Path = Path("/proc")) -> bool:
 
 def _set(options: Set[str]) -> None:
     # This mounts nothing, but it replaces the hierarchy's mount options: any option not repeated here is cleared.
-    descriptor = _call(_SYS_FSOPEN, b"cgroup2", _FSOPEN_CLOEXEC)
-    try:
+    with Closing(_call(_SYS_FSOPEN, b"cgroup2", _FSOPEN_CLOEXEC)) as descriptor:
         for option in sorted(options):
             _call(_SYS_FSCONFIG, descriptor, _FSCONFIG_SET_FLAG, option.encode(), None, 0)
         _call(_SYS_FSCONFIG, descriptor, _FSCONFIG_CMD_CREATE, None, None, 0)
-    finally:
-        os.close(descriptor)
 
 
 def can(proc: Path = Path("/proc")) -> bool:

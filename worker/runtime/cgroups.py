@@ -34,6 +34,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
 from flota.base.message_cache import MessageCache
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime import stack_shares
@@ -308,11 +309,8 @@ def _text(file: Path) -> str:
 
 
 def _write(file: Path | str, text: str) -> None:
-    descriptor = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(file, os.O_WRONLY | os.O_CLOEXEC)) as descriptor:
         os.write(descriptor, text.encode())
-    finally:
-        os.close(descriptor)
 
 
 def _remove(group: str) -> bool:

@@ -33,6 +33,7 @@ from pathlib import Path
 from flota.base.background import cancel, to_the_end
 from flota.base.backoff import Backoff
 from flota.base.c_library import libc
+from flota.base.files.descriptors import Closing
 from flota.base.pipe import Pipe
 from flota.base.processes import other_processes, programs
 from flota.worker.runtime import console_socket, process_tree, processes
@@ -169,13 +170,9 @@ class Command:
 
         The runtime reaps the command only after writing all output. Until then the container cannot exit.
         """
-        with suppress(ProcessLookupError):
-            pidfd = os.pidfd_open(self.pid)
-            try:
-                if self._runs():
-                    await programs.readable(pidfd)
-            finally:
-                os.close(pidfd)
+        with suppress(ProcessLookupError), Closing(os.pidfd_open(self.pid)) as pidfd:
+            if self._runs():
+                await programs.readable(pidfd)
         pipe.widen(_LAST_CHUNKS)
 
     def hush(self) -> None:
@@ -406,8 +403,7 @@ def _set_size(descriptor: int, size: Size) -> None:
 
 def _set_inner_size(runtime: int, size: Size) -> None:
     """Set the size of the terminal that the runtime made; the kernel notifies the programs in it. Raises OSError."""
-    process = os.pidfd_open(runtime)
-    try:
+    with Closing(os.pidfd_open(runtime)) as process:
         for name in os.listdir(f"/proc/{runtime}/fd"):
             if not os.readlink(f"/proc/{runtime}/fd/{name}").endswith("/ptmx"):
                 continue
@@ -417,5 +413,3 @@ def _set_inner_size(runtime: int, size: Size) -> None:
                     _set_size(copy, size)
                 finally:
                     os.close(copy)
-    finally:
-        os.close(process)

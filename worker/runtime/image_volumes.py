@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
+from flota.base.files.descriptors import Closing
 from flota.base.files.path_checks import exists, is_dir
 from flota.model.task_states import is_replica
 from flota.model.volumes.kept_files import NAMED
@@ -170,21 +171,15 @@ def make_merged(
 def _make_inside(top: Path, path: PurePosixPath, like: Path, root: int) -> None:
     """Create a directory with the owner and mode of `like`. No symbolic link in the mount can lead out of it."""
     for part in (*reversed(path.parents[:-1]), path):
-        parent = mounts.open_inside(top, str(part.parent), _DIRECTORY)
-        try:
+        with Closing(mounts.open_inside(top, str(part.parent), _DIRECTORY)) as parent:
             if part.name not in os.listdir(parent):
                 os.mkdir(part.name, dir_fd=parent)
-        finally:
-            os.close(parent)
-    directory = mounts.open_inside(top, str(path), _DIRECTORY)
-    try:
+    with Closing(mounts.open_inside(top, str(path), _DIRECTORY)) as directory:
         # The empty mount point that an anonymous volume has left counts as new.
         if is_dir(like) and os.fstat(directory).st_uid == root and not os.listdir(directory):
             wanted = like.stat()
             os.fchmod(directory, stat.S_IMODE(wanted.st_mode))
             os.fchown(directory, wanted.st_uid, wanted.st_gid)
-    finally:
-        os.close(directory)
 
 
 def of_running(task: Task, paths: ContainerPaths) -> dict[str, str]:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 from flota.base.c_library import checked, libc
+from flota.base.files.descriptors import Closing
 from flota.base.processes import blocking_programs
 from flota.base.threads import Threads
 
@@ -86,8 +87,7 @@ def small_tmpfs(target: Path, size: int) -> None:
 
 def open_inside(root: Path, path: str, flags: int) -> int:
     """open(2) a path below `root` without letting a symlink escape, even under concurrent changes. Raises OSError."""
-    top = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as top:
         how = struct.pack("QQQ", flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT)
         for _ in range(_OPEN_ATTEMPTS):
             found: int = libc.syscall(_SYS_OPENAT2, top, os.fsencode(path), how, len(how))
@@ -95,8 +95,6 @@ def open_inside(root: Path, path: str, flags: int) -> int:
             if found >= 0 or ctypes.get_errno() != errno.EAGAIN:
                 break
         return checked(found, path=Path(path))
-    finally:
-        os.close(top)
 
 
 def open_detached(directory: Path) -> int:
@@ -116,8 +114,7 @@ def bind_inside(root: Path, path: str, target: Path) -> None:
 
     `target` is created as a file or a directory, to match `path`.
     """
-    found = open_inside(root, path, os.O_PATH)
-    try:
+    with Closing(open_inside(root, path, os.O_PATH)) as found:
         if os.path.isdir(f"/proc/self/fd/{found}"):
             target.mkdir(parents=True)
         else:
@@ -125,8 +122,6 @@ def bind_inside(root: Path, path: str, target: Path) -> None:
             target.touch()
         mount(f"/proc/self/fd/{found}", target, "", _MS_BIND | _MS_REC)
         mount("", target, "", _MS_PRIVATE | _MS_REC)
-    finally:
-        os.close(found)
 
 
 def bind_at(source: Path, part: str, place: Path, *, read_only: bool) -> None:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from flota.base.files import file_versions
+from flota.base.files.descriptors import Closing
 from flota.base.processes import other_processes
 from flota.model.command_lines import shell_words
 from flota.worker.runtime import console_socket, exec, process_tree, processes
@@ -278,13 +279,10 @@ def _kill(parent: int, pid_file: Path) -> None:
 
 
 def _sealed_copy(program: str) -> int:
-    writable = os.memfd_create(os.path.basename(program), os.MFD_ALLOW_SEALING | os.MFD_CLOEXEC)
-    try:
+    with Closing(os.memfd_create(os.path.basename(program), os.MFD_ALLOW_SEALING | os.MFD_CLOEXEC)) as writable:
         with open(program, "rb") as source, os.fdopen(os.dup(writable), "wb") as target:
             shutil.copyfileobj(source, target)
         os.fchmod(writable, 0o755)
         fcntl.fcntl(writable, fcntl.F_ADD_SEALS, _SEALS)
         # The kernel does not execute a file that is open for writing, so open it again read-only.
         return os.open(f"/proc/self/fd/{writable}", os.O_RDONLY | os.O_CLOEXEC)
-    finally:
-        os.close(writable)

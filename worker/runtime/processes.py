@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from flota.base.background import to_the_end
+from flota.base.files.descriptors import Closing
 from flota.base.processes import programs
 from flota.base.processes.memory_budgets import Budget
 
@@ -64,8 +65,7 @@ async def run(
     It has no memory `budget` by default, because containers and FUSE daemons would inherit that.
     Raises TimeoutError (the command is killed), OSError when it cannot be started.
     """
-    output = os.memfd_create("output", os.MFD_CLOEXEC)
-    try:
+    with Closing(os.memfd_create("output", os.MFD_CLOEXEC)) as output:
         async with programs.spawn(
             command,
             timeout=limit,
@@ -78,8 +78,6 @@ async def run(
         ) as child:
             code = await child.wait()
         return Completed(code, os.pread(output, most, 0).decode(errors="replace").strip())
-    finally:
-        os.close(output)
 
 
 async def run_users(command: Sequence[str], *, limit: float, end: Callable[[int], None]) -> Completed:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from pathlib import Path, PurePosixPath
 
+from flota.base.files.descriptors import Closing
 from flota.model.volumes.volume_labels import SUBFOLDERS
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import mount_config, mounts
@@ -82,24 +83,18 @@ def make_folder(root: Path, path: str, writer: Account | None) -> None:
     """Create `path` below `root`, which may be in use. If `path` is empty and owned by UID 0, chown it to `writer`."""
     reached = "."
     for name in (*PurePosixPath(path).parts, ""):
-        folder = mounts.open_inside(root, reached, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with Closing(mounts.open_inside(root, reached, os.O_RDONLY | os.O_DIRECTORY)) as folder:
             if name:
                 _make_child(folder, name)
             elif writer is not None and writer.uid and not os.fstat(folder).st_uid:
                 with os.scandir(folder) as found:
                     if next(found, None) is None:
                         os.fchown(folder, writer.uid, writer.gid)
-        finally:
-            os.close(folder)
         reached += f"/{name}"
 
 
 def _make_child(parent: int, name: str) -> None:
     with suppress(FileExistsError):
         os.mkdir(name, dir_fd=parent)
-        made = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
-        try:
+        with Closing(os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)) as made:
             os.fchmod(made, 0o755)
-        finally:
-            os.close(made)

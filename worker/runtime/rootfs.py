@@ -25,6 +25,7 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 
 from flota.base.files import small_files
+from flota.base.files.descriptors import Closing
 from flota.model.host_lines import written
 from flota.model.ids import container_id
 from flota.worker.runtime import bundle, mount_config, mounts, rootfs_paths
@@ -271,10 +272,7 @@ def _placed_files(files: tuple[PlacedFile, ...], directory: Path, root: Account)
 
 def _write(file: Path, data: bytes, mode: int, uid: int = 0, gid: int = 0) -> None:
     """Write a file with exactly this mode, independent of the umask."""
-    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    try:
+    with Closing(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)) as descriptor:
         small_files.write_all(descriptor, data)
         os.fchown(descriptor, uid, gid)
         os.fchmod(descriptor, mode)
-    finally:
-        os.close(descriptor)

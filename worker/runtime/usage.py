@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
 from flota.base.wall_time import wall_time_ns
 from flota.v1.tasks_pb2 import TaskStats
 from flota.worker.runtime.machine import CGROUPS, Machine
@@ -144,13 +145,10 @@ def _add_blkio(stats: TaskStats, text: str, read: str, written: str) -> None:
 
 def _read(file: str) -> str:
     """Read a kernel file with plain system calls, for speed: there are a dozen for each container. Raises OSError."""
-    descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(file, os.O_RDONLY | os.O_CLOEXEC)) as descriptor:
         parts = []
         while part := os.read(descriptor, _CHUNK):
             parts.append(part)
-    finally:
-        os.close(descriptor)
     return b"".join(parts).decode()
 
 

@@ -22,6 +22,7 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
+from flota.base.files.descriptors import Closing
 from flota.base.files.format_versions import message_bytes, parse_message
 from flota.base.files.path_checks import exists
 from flota.base.files.small_files import write_all
@@ -187,11 +188,8 @@ class Journal:
 
 def _sync(*paths: Path) -> None:
     for path in paths:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with Closing(os.open(path, os.O_RDONLY | os.O_CLOEXEC)) as descriptor:
             os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
 
 
 def _records(known: Remembered) -> Iterator[TaskRecord]:

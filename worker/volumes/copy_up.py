@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from flota.base.files.complete_io import raise_if_disk_error, read_at, write_at
+from flota.base.files.descriptors import Closing
 from flota.worker.files.chroot import enter
 from flota.worker.images.attributes import chown, copy_attributes, set_time
 
@@ -113,18 +114,14 @@ def _copy_tree(content: int) -> None:
 
 def _copy(name: str, here: int, status: os.stat_result, path: str) -> None:
     if stat.S_ISREG(status.st_mode):
-        source = os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=here)
-        try:
-            target = os.open(path, _NEW, 0o600)
-            try:
-                for offset, size in _parts(source, status.st_size):
-                    _copy_part(source, target, offset, size)
-                os.ftruncate(target, status.st_size)
-                set_time(target, copy_attributes(source, target))
-            finally:
-                os.close(target)
-        finally:
-            os.close(source)
+        with (
+            Closing(os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=here)) as source,
+            Closing(os.open(path, _NEW, 0o600)) as target,
+        ):
+            for offset, size in _parts(source, status.st_size):
+                _copy_part(source, target, offset, size)
+            os.ftruncate(target, status.st_size)
+            set_time(target, copy_attributes(source, target))
         return
     if stat.S_ISLNK(status.st_mode):
         os.symlink(os.readlink(name, dir_fd=here), path)

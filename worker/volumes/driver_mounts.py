@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
 from flota.specs.passwords import hidden, hidden_in_text
 from flota.specs.rules.mounts import DRIVER_OPTIONS
 from flota.worker.runtime import processes
@@ -92,12 +93,9 @@ def _escaped(field: str) -> str:
 
 @contextmanager
 def _in_memory(text: str) -> Iterator[int]:
-    descriptor = os.memfd_create("volume", os.MFD_CLOEXEC)
-    try:
+    with Closing(os.memfd_create("volume", os.MFD_CLOEXEC)) as descriptor:
         os.write(descriptor, text.encode())
         yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 async def _with_address(name: str, options: str) -> str:

@@ -10,6 +10,7 @@ import os
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
 from flota.base.files.disk_reserve import beyond_reserve, while_space_remains
 from flota.model.error_reasons import Reason
 from flota.specs.status_phrases import NO_ROOM
@@ -90,12 +91,9 @@ def hold_for_promotion(copy: Path, journal_bytes: int = 0) -> None:
 
     The copy can then be promoted even after another writer has filled the disk. Raises OSError.
     """
-    descriptor = os.open(copy / _HELD, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
+    with Closing(os.open(copy / _HELD, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)) as descriptor:
         os.ftruncate(descriptor, _PROMOTION_BYTES + journal_bytes)
         os.posix_fallocate(descriptor, 0, _PROMOTION_BYTES + journal_bytes)
-    finally:
-        os.close(descriptor)
 
 
 def release_for_journal(copy: Path) -> None:

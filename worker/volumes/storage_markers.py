@@ -18,6 +18,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
 from flota.base.files.durable_files import write_durably
 from flota.base.files.format_versions import Unreadable, existing, json_text, to_dataclass
 from flota.base.files.path_checks import exists, is_dir
@@ -137,12 +138,9 @@ def _read(path: Path) -> Mark | None:
 
 def _write(path: Path, mark: Mark, flags: int = 0) -> None:
     """Write the mark and fsync it, because a mark that is older than its record counts as a fault."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
         os.setxattr(descriptor, ATTRIBUTE, f"{mark.token} {mark.generation}".encode(), flags)
         os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _is_volatile(path: Path) -> bool:

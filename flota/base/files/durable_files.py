@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
+
 
 def write_durably(path: Path, data: bytes, *, temporary: Path | None = None) -> None:
     """Replace a file atomically: after a crash it has either the old or the new content. Only its owner can read it.
@@ -22,8 +24,5 @@ def write_durably(path: Path, data: bytes, *, temporary: Path | None = None) -> 
 
 def sync_directory(path: Path) -> None:
     """Make the names that were created, renamed or removed in a directory durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with Closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY)) as descriptor:
         os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -8,6 +8,7 @@ import os
 import stat
 
 from flota.base.files.complete_io import read_attribute
+from flota.base.files.descriptors import Closing
 
 FINGERPRINT_BYTES = 16
 # The only extended attribute that gets into an image.
@@ -30,12 +31,9 @@ def fingerprint(path: str, name: str, status: os.stat_result) -> bytes:
 def content_digest(path: str) -> bytes:
     """Return the SHA-256 of a regular file. For small files `hashlib.file_digest` is several times slower."""
     digest = hashlib.sha256()
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-    try:
+    with Closing(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as descriptor:
         while part := os.read(descriptor, _CHUNK):
             digest.update(part)
-    finally:
-        os.close(descriptor)
     return digest.digest()
 
 

@@ -19,6 +19,7 @@ from subprocess import DEVNULL, PIPE, STDOUT
 from typing import IO, Any
 
 from flota.base.background import cancel, to_the_end, wait_at_most
+from flota.base.files.descriptors import Closing
 from flota.base.processes import priority
 from flota.base.processes.blocking_programs import Result
 from flota.base.processes.memory_budgets import PROGRAMS, Budget, within
@@ -61,11 +62,8 @@ async def _ready(descriptor: int, add: Callable[..., None], remove: Callable[[in
 async def exited(process: subprocess.Popen[bytes]) -> None:
     """Wait until a process has exited, without reaping it."""
     if process.returncode is None:
-        descriptor = os.pidfd_open(process.pid)
-        try:
+        with Closing(os.pidfd_open(process.pid)) as descriptor:
             await readable(descriptor)
-        finally:
-            os.close(descriptor)
 
 
 class Output:

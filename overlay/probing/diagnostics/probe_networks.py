@@ -6,13 +6,13 @@ subnets cannot collide with others, and they are never stored.
 
 import asyncio
 import copy
-import os
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
 from flota.base.background import to_the_end
+from flota.base.files.descriptors import Closing
 from flota.overlay.addresses import task_namespace
 from flota.overlay.errors import OverlayError
 from flota.overlay.kernel import namespaces
@@ -93,12 +93,8 @@ def _mtu(namespace: Path) -> int:
 @contextmanager
 def inside(namespace: Path) -> Iterator[None]:
     """Move the calling thread into a network namespace for the duration of the block. Raises OSError."""
-    home = open_home()
-    try:
-        with namespaces.entered(namespace, home):
-            yield
-    finally:
-        os.close(home)
+    with Closing(open_home()) as home, namespaces.entered(namespace, home):
+        yield
 
 
 def try_path(asked: CheckedTrial, run_directory: Path, distance: float = 0.0) -> CheckedTrial:

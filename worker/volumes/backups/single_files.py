@@ -8,6 +8,7 @@ import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.volumes.transfer import system
 
@@ -21,8 +22,7 @@ def put_back(restored: Path, data: Path, kept: Callable[[], Path]) -> None:
     Each file that is replaced moves to the directory that `kept` returns. All are on one file system. A conflict is
     refused before any change, unless a task causes it meanwhile.
     """
-    root = os.open(data, _DIRECTORY)
-    try:
+    with Closing(os.open(data, _DIRECTORY)) as root:
         for _ in _destinations(restored, root, Path()):
             pass
         for _ in range(_MAX_PASSES):
@@ -32,8 +32,6 @@ def put_back(restored: Path, data: Path, kept: Callable[[], Path]) -> None:
                 system.sync_file_system(root)
                 return
         raise FailedPrecondition(f"a task keeps creating and removing {str(left[0])!r}: only the rest is restored")
-    finally:
-        os.close(root)
 
 
 def _move(restored: Path, directory: int, path: Path, is_taken: bool, kept: Callable[[], Path]) -> bool:
@@ -72,8 +70,5 @@ def _destinations(restored: Path, directory: int, below: Path) -> Iterator[tuple
         if not is_directory:
             yield directory, path, True
             continue
-        inner = os.open(name, _DIRECTORY, dir_fd=directory)
-        try:
+        with Closing(os.open(name, _DIRECTORY, dir_fd=directory)) as inner:
             yield from _destinations(restored, inner, path)
-        finally:
-            os.close(inner)

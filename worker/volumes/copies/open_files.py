@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from flota.base.files.descriptors import Closing
+
 # proc_pid_fdinfo(5); `ino` exists since Linux 5.14.
 _DESCRIPTOR = re.compile(rb"flags:\s*(\d+)\n.*?\nino:\s*(\d+)", re.DOTALL)
 # proc_pid_maps(5): address, permissions, offset, device, inode.
@@ -55,8 +57,5 @@ def _processes(groups: Iterable[str]) -> Iterator[list[Path]]:
 
 
 def _head(path: str) -> bytes:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(path, os.O_RDONLY | os.O_CLOEXEC)) as descriptor:
         return os.read(descriptor, 256)
-    finally:
-        os.close(descriptor)

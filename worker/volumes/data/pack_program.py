@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from flota.base.files.complete_io import read_at
+from flota.base.files.descriptors import Closing
 from flota.base.processes.own_memory import reusing_large_blocks
 from flota.worker.volumes import storage_markers
 from flota.worker.volumes.data import acls, changes
@@ -59,11 +60,8 @@ def pack(root: Path, output: BinaryIO) -> None:
             if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
                 first = first_names.setdefault((status.st_dev, status.st_ino), member)
             try:
-                pinned = tree.pin(parent, name)
-                try:
+                with Closing(tree.pin(parent, name)) as pinned:
                     _write_entry(output, member, first, pinned)
-                finally:
-                    os.close(pinned)
             except OSError as error:
                 tree.raise_if_unreadable(error, path)
                 reason = f"{path[:200]!r} cannot be read: {error.strerror}"
@@ -92,11 +90,8 @@ def _write_entry(output: BinaryIO, name: str, first_name: str, pinned: int) -> N
     if not entry.isreg():
         output.write(_header(entry, records))
         return
-    file = os.open(tree.path_of(pinned), os.O_RDONLY | os.O_CLOEXEC | os.O_NOATIME)
-    try:
+    with Closing(os.open(tree.path_of(pinned), os.O_RDONLY | os.O_CLOEXEC | os.O_NOATIME)) as file:
         _write_file(output, entry, records, file, status.st_size)
-    finally:
-        os.close(file)
 
 
 def _attribute_records(pinned: int, status: os.stat_result) -> Records:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.base.files.complete_io import read_at, write_at
+from flota.base.files.descriptors import Closing
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.attributes import Attributes
 from flota.worker.volumes.transfer.frames import Change
@@ -127,11 +128,8 @@ class Applier:
             system.sync_file_system(self._root)
         for path in sorted(unsynced or ()):
             parent, name = self._place(path) if path != ROOT else (self._root, ".")
-            descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
-            try:
+            with Closing(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)) as descriptor:
                 os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
 
     # Regular files.
 
@@ -214,14 +212,11 @@ class Applier:
 
     def _link(self, first: str, path: str) -> None:
         first_parent, first_name = self._place(first)
-        first_parent = os.dup(first_parent)
-        try:
+        with Closing(os.dup(first_parent)) as first_parent:
             parent, name = self._place(path)
             self._touch_parent()
             _delete(parent, name)
             os.link(first_name, name, src_dir_fd=first_parent, dst_dir_fd=parent, follow_symlinks=False)
-        finally:
-            os.close(first_parent)
 
     def _make_special(self, path: str, wanted: Attributes, modified: int) -> bytes:
         parent, name = self._place(path)
@@ -231,13 +226,10 @@ class Applier:
             os.symlink(wanted.target, os.fsencode(name), dir_fd=parent)
         else:
             os.mknod(name, stat.S_IFMT(wanted.mode), wanted.number, dir_fd=parent)
-        pinned = tree.pin(parent, name)
-        try:
+        with Closing(tree.pin(parent, name)) as pinned:
             attributes.write(tree.path_of(pinned), wanted, modified)
             target = os.readlink(b"", dir_fd=pinned) if stat.S_ISLNK(wanted.mode) else b""
             return attributes.read(tree.path_of(pinned), os.fstat(pinned), target)
-        finally:
-            os.close(pinned)
 
     def _remove(self, path: str) -> None:
         if self._reads_back:

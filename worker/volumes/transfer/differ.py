@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from flota.base.files.complete_io import DISK_ERRORS, read_at
+from flota.base.files.descriptors import Closing
 from flota.base.wall_time import wall_time_ns
 from flota.worker.volumes.transfer import attributes, frames, system, tree
 from flota.worker.volumes.transfer.frames import Change
@@ -104,15 +105,12 @@ class Differ:
         self._offset = 0
         stamp = _stamp(status) if status.st_ctime_ns < self._trusted_before else 0
         if stat.S_ISREG(status.st_mode):
-            file = os.open(tree.path_of(pinned), _READ)
-            try:
+            with Closing(os.open(tree.path_of(pinned), _READ)) as file:
                 new = Entry(attributes.read(file, status), status.st_mtime_ns, b"", stamp)
                 is_file = old is not None and attributes.type_and_size(old.attributes)[0] == stat.S_IFREG
                 if not is_file:
                     made.add(path)
                 yield from self._compare_file(path, file, status, old if is_file else None, new)
-            finally:
-                os.close(file)
             return
         target = os.readlink(b"", dir_fd=pinned) if stat.S_ISLNK(status.st_mode) else b""
         new = Entry(attributes.read(tree.path_of(pinned), status, target), status.st_mtime_ns, b"", stamp)

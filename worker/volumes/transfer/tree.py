@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from flota.base.files.complete_io import DISK_ERRORS
+from flota.base.files.descriptors import Closing
 from flota.model.error_reasons import Reason
 from flota.worker.volumes.transfer import system
 
@@ -50,11 +51,8 @@ def raise_if_unreadable(error: OSError, path: str, offset: int = 0) -> None:
 @contextmanager
 def opened(root: Path) -> Iterator[int]:
     """Provide a descriptor of the tree's root. flota controls this path, so symlinks in it are followed."""
-    descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with Closing(os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
         yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 def walk(root: int, select: Selection = lambda _: None) -> Iterator[Visit]:
@@ -123,11 +121,8 @@ def drop_cached_pages(root: Path) -> None:
         system.sync_file_system(descriptor)
         for _, parent, name, status in walk(descriptor):
             if stat.S_ISREG(status.st_mode):
-                file = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
-                try:
+                with Closing(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)) as file:
                     os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
-                finally:
-                    os.close(file)
 
 
 def seek(file: int, offset: int, whence: int, size: int) -> int:
