@@ -5,12 +5,14 @@ See docs/reference/image-volumes.md.
 
 import asyncio
 import errno
+import os
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from flota.base.background import in_thread
 from flota.base.files.durable_files import sync_directory
 from flota.base.files.path_checks import exists
 from flota.model.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
@@ -20,8 +22,11 @@ from flota.specs.volumes.kept_names import service_of_saved
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime import mounts
+from flota.worker.runtime.container import ContainerError
+from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer.system import sync_file_system
 
 # How many earlier volumes stay beside the latest one.
 _EARLIER = 2
@@ -46,21 +51,37 @@ async def save(volumes: Volumes, data: Path, name: str, labels: Mapping[str, str
     """Move the directory into a new volume, or complete an interrupted attempt. Raises OSError, ContainerError."""
     await volumes.create(name, Driver(), labels)
     target = volumes.mountpoint(name)
-    async with volumes.lock(name):
-        try:
-            await asyncio.to_thread(data.rename, target)
-        except OSError as error:
-            # The volumes have a disk of their own.
-            if error.errno != errno.EXDEV:
-                raise
-            await copy_up(data, target)
-            await asyncio.to_thread(mounts.delete, data)
-        await asyncio.to_thread(sync_directory, target.parent)
+    try:
+        async with volumes.lock(name):
+            await _move_or_copy(data, target)
+    except (OSError, ContainerError):
+        # An empty volume would pass for the files. One with files is from an earlier attempt.
+        with suppress(FlotaError):
+            if not await asyncio.to_thread(has_data, target):
+                await volumes.remove(name)
+        raise
+    await asyncio.to_thread(sync_directory, target.parent)
+    await asyncio.to_thread(mounts.delete, data)
     volumes.changed()
     for surplus in await asyncio.to_thread(_surplus, volumes, name, labels) if SAVED_RUN_TIME in labels else ():
         # A volume stays if a service names it.
         with suppress(FlotaError):
             await volumes.remove(surplus)
+
+
+async def _move_or_copy(data: Path, target: Path) -> None:
+    try:
+        await asyncio.to_thread(data.rename, target)
+    except OSError as error:
+        # The volumes have a disk of their own.
+        if error.errno != errno.EXDEV:
+            raise
+        descriptor = await asyncio.to_thread(os.open, target, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            await copy_up(data, target)
+            await asyncio.to_thread(sync_file_system, descriptor)
+        finally:
+            await in_thread(os.close, descriptor)
 
 
 def _surplus(volumes: Volumes, latest: str, labels: Mapping[str, str]) -> list[str]:

@@ -68,6 +68,15 @@ async def test_the_files_are_copied_to_another_disk(volumes, monkeypatch):
     assert rows(volumes) == [7]
 
 
+@pytest.mark.parametrize("earlier", [[], [0]])
+async def test_a_failed_attempt_removes_its_volume_only_if_that_is_empty(volumes, tmp_path, earlier):
+    for number in earlier:
+        await save(volumes, number)
+    with pytest.raises(FileNotFoundError):
+        await saved.save(volumes, tmp_path / "missing", "db.saved-20270101-000000-0000", {SAVED_PATH: "/data"})
+    assert rows(volumes) == earlier
+
+
 @pytest.mark.parametrize(("copy_ended_after", "expected"), [(0, False), (-1, True)])
 def test_the_files_of_the_image_are_no_writes(tmp_path, copy_ended_after, expected):
     (data := tmp_path / "_data").mkdir()
