@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from flota.client.build_context import Unchanged, tar_of
 from flota.client.errors import ClientError
+from flota.model.image_references import ImageReference
 from flota.model.text_files import decoded
 from flota.rpc.uploads import exchange
 from flota.specs.dockerfile.parser import LARGEST, DockerfileError, parse
@@ -176,7 +177,6 @@ def _found(directory: Path, path: Path) -> tuple[str, bytes]:
 def _credentials(dockerfile: bytes, options: Options, warn: Callable[[str], None]) -> dict[str, str]:
     """Credentials from `flota login` or `docker login` for the registries of the images that the Dockerfile names."""
     from flota.client.registry_auth import credentials_for
-    from flota.model.image_references import ImageReference
     from flota.model.registry_logins import registry_host
 
     found = {}

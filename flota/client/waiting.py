@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from flota.client.errors import NotConverged
 from flota.client.lines import FailureReport
 from flota.client.logs import last_lines
 from flota.client.reconnect import until_answered
 from flota.client.rollouts import stored_or_evaluated, watch_with_rollouts
+from flota.client.session import Session
 from flota.client.watch import Selector, View
 from flota.specs.rollout.updates import is_retried_rollback, update_mark
 from flota.specs.services.convergence import Convergence, Goal, Progress
@@ -18,9 +18,6 @@ from flota.specs.services.stability import Stability, Stuck
 from flota.v1.control_pb2 import ConfirmTasksRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.store_pb2 import StoreAction
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
 
 REDRAW_SECONDS = 0.1
 _LOG_LINES = 10

@@ -11,14 +11,14 @@ import functools
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 
 from flota.base.background import TaskGroup, lasting
 from flota.base.wall_time import wall_time
 from flota.client.problems import list_problems
-from flota.client.session import failure_of
+from flota.client.session import Session, failure_of
 from flota.dashboard.polled_state import Storage, read_storage
 from flota.rpc.staleness import stale_reason
 from flota.specs.node_names import node_name
@@ -38,9 +38,6 @@ from flota.v1.control_pb2 import (
 from flota.v1.objects_pb2 import Cluster, Config, ManagerStatus, Network, Node, Secret, Service, Task
 from flota.v1.problems_pb2 import Problem
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
 
 KINDS = ("node", "service", "task", "network", "secret", "config", "cluster")
 # Seconds between polls for data that the Watch stream lacks: the leader, manager reachability and node usage.

@@ -9,12 +9,13 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from aiohttp import web
 from cryptography import x509
 
 from flota.client.errors import ClientError
+from flota.client.session import Session
 from flota.dashboard.access import Visitors
 from flota.dashboard.authentication import PersonSession
 from flota.dashboard.cluster import Watched
@@ -24,9 +25,6 @@ from flota.model.routes.reverse_proxy import IS_CURRENT, MAX_HEADER_BYTES
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import MANAGER_NAME
 from flota.v1.local_pb2 import InfoRequest
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
 
 
 def names_of(certificate: Path) -> list[str]:

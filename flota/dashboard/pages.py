@@ -17,12 +17,12 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.resources import files
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 import grpc
@@ -31,6 +31,7 @@ from aiohttp import web
 
 from flota.client.excerpts import changed_parts
 from flota.client.formatting import capital, short_id
+from flota.client.session import Session
 from flota.dashboard.access import BrowserSession, RefusedForm
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
@@ -43,11 +44,6 @@ from flota.model.command_lines import shell_words
 from flota.specs.findings import grouped
 from flota.specs.wording import brief
 from flota.stacks.port_changes import condensed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from flota.client.session import Session
 
 CLUSTER = web.AppKey("cluster", Watched)
 FIGURES = web.AppKey("figures", Figures)

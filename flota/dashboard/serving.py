@@ -12,7 +12,6 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import grpc
 from aiohttp import web
@@ -22,6 +21,7 @@ from flota.base.processes.unused_memory import give_back_memory
 from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
 from flota.client.formatting import capital
+from flota.client.session import Session
 from flota.dashboard import (
     actions,
     cli_login,
@@ -72,9 +72,6 @@ from flota.model.enums import settle_enums
 from flota.specs.dashboard import host_of
 from flota.specs.syntax.units import format_size
 from flota.v1.users_pb2 import GetCallerRequest
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

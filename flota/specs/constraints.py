@@ -16,16 +16,13 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from flota.model.platforms import normal_architecture, platform_fits
 from flota.model.task_states import template_slot
 from flota.specs.errors import SpecError
+from flota.v1.objects_pb2 import Node, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import NodeRole
-
-if TYPE_CHECKING:
-    from flota.v1.objects_pb2 import Node, Task
 
 _KEY = re.compile(r"[a-z_][a-z0-9\-_.]+", re.IGNORECASE)
 _VALUE = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE)

@@ -14,6 +14,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import is_for_people
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, with_session
+from flota.client.formatting import change_text
 
 _COLUMNS = (
     Column("Time", "TIME"),
@@ -58,7 +59,6 @@ async def audit(
     from flota.cli.arguments.times import parse_since
     from flota.cli.service.scalars import read_flag
     from flota.client.audit_sentences import action, via
-    from flota.client.formatting import change_text
     from flota.v1.audit_pb2 import ListAuditRequest
 
     request = ListAuditRequest(user=user or "")

@@ -16,6 +16,8 @@ from flota.cli.groups import Group
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, with_session
+from flota.client.errors import Missing
+from flota.client.formatting import suggestion
 
 if TYPE_CHECKING:
     from flota.v1.backups_pb2 import BackupTarget
@@ -96,8 +98,6 @@ async def create(session: Session, /, name: str, **flags: Any) -> None:
 @with_session
 async def update(session: Session, /, name: str, **flags: Any) -> None:
     """Change a target. A new password replaces the old one, also for the existing backups."""
-    from flota.client.formatting import suggestion
-
     targets = await _targets(session)
     for stored in targets:
         if stored.name == name:
@@ -130,7 +130,6 @@ async def _store(
 async def _current(session: Session, secret: str) -> str:
     """Return the name of a secret's current version. The leader reports a missing secret."""
     from flota.client import lookup
-    from flota.client.errors import Missing
 
     try:
         return (await lookup.secret(session, secret, current=True)).spec.annotations.name

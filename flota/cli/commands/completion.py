@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from flota.cli.arguments.variables import COMPLETE_VARIABLE
 from flota.cli.groups import Command
 
 
@@ -26,8 +27,6 @@ def completion(ctx: click.Context, shell: str) -> None:
 def script_for(shell: str, root: click.Command) -> str:
     """The script for bash, zsh or fish."""
     from click.shell_completion import ShellComplete, get_completion_class
-
-    from flota.cli.arguments.variables import COMPLETE_VARIABLE
 
     found = get_completion_class(shell)
     assert found is not None

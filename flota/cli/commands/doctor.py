@@ -12,6 +12,8 @@ import click
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
+from flota.client.daemon_advice import how_to_start
+from flota.client.session import failure_of
 
 if TYPE_CHECKING:
     from flota.cli.doctor.finding import Finding
@@ -50,8 +52,6 @@ async def _findings(session: Session) -> list[Finding]:
     from flota.cli.doctor import machine, network_checks, swarm
     from flota.cli.doctor.finding import failure, warning
     from flota.cli.doctor.problems import swarm_problems
-    from flota.client.daemon_advice import how_to_start
-    from flota.client.session import failure_of
     from flota.model.networks.node_addresses import node_address
     from flota.model.networks.node_reach import data_path_of
     from flota.specs.problems import RESTORE_QUORUM

@@ -19,8 +19,10 @@ from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, reads_unless, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
+from flota.client.formatting import since
 from flota.client.lines import multiline, not_found
 from flota.client.names import suggestion_from
+from flota.specs.docker_api.filters import passes
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2 import Image
@@ -74,7 +76,6 @@ async def ls(
     wanted = Filters([*filters, *([f"reference={reference}"] if reference else [])], _FILTERS)
     wanted.flag("dangling")
     from flota.cli.swarm.all_nodes import Answers, ask_all
-    from flota.specs.docker_api.filters import passes
     from flota.specs.docker_api.image_filters import IMAGE_PROPERTIES
     from flota.v1.disks_pb2 import NodeDiskRequest
     from flota.v1.local_pb2 import ListImagesRequest
@@ -107,7 +108,6 @@ async def ls(
 
 def _rows(image: Image, wanted: Filters, no_trunc: bool) -> Iterator[dict[str, str]]:
     """One row for each name that passes the filters."""
-    from flota.client.formatting import since
     from flota.specs.docker_api.values import iso_time
 
     digest = image.digests[0].rpartition("@")[2] if image.digests else _NONE

@@ -13,6 +13,8 @@ from flota.cli.session import Session, with_session
 from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client import lookup
 from flota.client.errors import Missing, status_of
+from flota.client.lines import not_found
+from flota.client.names import suggestion_from
 
 if TYPE_CHECKING:
     from flota.v1.logs_pb2 import LogSelector
@@ -108,8 +110,5 @@ async def _has_logs(session: Session, names: LogSelector) -> bool:
 
 
 async def _unknown(session: Session, name: str) -> Missing:
-    from flota.client.lines import not_found
-    from flota.client.names import suggestion_from
-
     near = await suggestion_from(session, name, "service", "stack")
     return Missing(not_found("service", name, near, f"no such service, stack or task: {name}"))

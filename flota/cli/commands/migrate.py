@@ -13,6 +13,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
+from flota.client.formatting import suggestion
 from flota.client.lines import multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.session import failure_of
@@ -140,8 +141,6 @@ async def _checked_plan(
 
 def _skipped(skip: tuple[str, ...], whole: MigrationPlan) -> set[Key]:
     """The objects that --skip names."""
-    from flota.client.formatting import suggestion
-
     skipped = set()
     for text in skip:
         keys = {step.key for step in whole.steps if text in (step.name, f"{step.kind}/{step.name}")}

@@ -26,6 +26,7 @@ from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, reads, with_session
 from flota.client import lookup
 from flota.client.errors import ClientError, Missing
+from flota.client.formatting import labels_text, natural, short_id
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Network, Service, Task
@@ -73,7 +74,6 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_tr
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("scope", ("swarm", "global", "local"))
     from flota.cli.arguments.object_filters import matching_names
-    from flota.client.formatting import natural
     from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork, networks_of
     from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest
     from flota.v1.objects_pb2 import Network
@@ -95,7 +95,6 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_tr
 
 
 def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
-    from flota.client.formatting import labels_text, short_id
     from flota.specs.docker_api.values import iso_time
 
     spec = network.spec

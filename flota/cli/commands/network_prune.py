@@ -10,6 +10,7 @@ from flota.cli.arguments.options import confirmed, filter_option, force_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
+from flota.client.formatting import natural
 from flota.client.session import failure_of
 
 _FILTERS = ("until", "label", "label!")
@@ -27,7 +28,6 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
     import grpc
 
     from flota.cli.arguments.times import moment
-    from flota.client.formatting import natural
     from flota.specs.docker_api.swarm_filters import networks_of
     from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest, RemoveNetworkRequest
 

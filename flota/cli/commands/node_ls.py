@@ -12,6 +12,8 @@ from flota.cli.arguments.options import filter_option, format_option, quiet_opti
 from flota.cli.groups import Command
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, reads
+from flota.client.formatting import capital, labels_text, natural
+from flota.specs.docker_api.filters import select
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Cluster, Node
@@ -47,8 +49,6 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
     """List the nodes of the swarm; * marks the one you are connected to."""
     wanted = Filters(filters, _FILTERS)
 
-    from flota.client.formatting import natural
-    from flota.specs.docker_api.filters import select
     from flota.specs.docker_api.swarm_filters import NODES
     from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
     from flota.v1.objects_pb2 import Node
@@ -79,7 +79,6 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
 
 
 def _row(node: Node, own_id: str, cluster: Cluster) -> dict[str, Any]:
-    from flota.client.formatting import capital, labels_text
     from flota.specs.docker_api.responses import availability, reachability
     from flota.specs.docker_api.values import word
     from flota.v1.types_pb2 import NodeState

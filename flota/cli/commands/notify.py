@@ -15,6 +15,7 @@ from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, with_session
+from flota.client.formatting import since
 from flota.specs.notifications import CHOICES, DEPLOYED, HEARTBEAT, TOPICS, status_text, topics_text
 
 if TYPE_CHECKING:
@@ -98,8 +99,6 @@ async def _listed(session: Session) -> list[Notifier]:
 @with_session
 async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) -> None:
     """List the notifiers, and whether their messages are delivered."""
-    from flota.client.formatting import since
-
     columns = [Column(title.title().replace(" ", ""), title) for title in ("NAME", "URL", "ON", "LAST SENT", "STATUS")]
     rows = [
         {
@@ -121,8 +120,6 @@ async def ls(session: Session, form: str | None, quiet: bool, filters: Filters) 
 @with_session
 async def alerts(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the unresolved alerts that were sent to any notifier, oldest first."""
-    from flota.client.formatting import since
-
     reported = {key: alert for one in await _listed(session) for key, alert in one.alerts.items() if alert.reported}
     rows = [
         {"ID": key, "Topic": key.partition("/")[0], "Since": since(alert.since), "Text": alert.text}

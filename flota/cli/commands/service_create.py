@@ -11,6 +11,7 @@ from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.service.options import create_options
 from flota.cli.session import Session, with_session
+from flota.specs.ownership import STACK
 
 if TYPE_CHECKING:
     from flota.v1.specs_pb2 import ServiceSpec
@@ -78,7 +79,6 @@ def _misplaced_options(arguments: tuple[str, ...], flags: dict[str, Any]) -> lis
 def _implied_stack(sent: ServiceSpec, stored: ServiceSpec) -> list[str]:
     """Note that the leader has put the service into its operator's stack, unless its name or a label asked for that."""
     from flota.specs.findings import Finding, Severity
-    from flota.specs.ownership import STACK
 
     name, stack = stored.annotations.name, stored.annotations.labels.get(STACK)
     if not stack or STACK in sent.annotations.labels or name.startswith(f"{stack}_"):

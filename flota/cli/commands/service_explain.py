@@ -9,6 +9,7 @@ from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
+from flota.specs.ownership import STACK
 
 
 @click.command(
@@ -30,7 +31,6 @@ async def explain(session: Session, service: str, history: bool, nodes: bool, fo
     from flota.cli.output.tasks import hostnames
     from flota.client import lookup
     from flota.client.stacks.git_sync import followed, in_one_line
-    from flota.specs.ownership import STACK
     from flota.v1.checks_pb2 import ListRefusalsRequest
     from flota.v1.control_pb2 import ExplainServiceRequest, ListNodesRequest
 

@@ -13,6 +13,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
+from flota.client.formatting import since
 from flota.client.services import revisions_of
 
 if TYPE_CHECKING:
@@ -30,7 +31,6 @@ _MAX_KEYS = 3
 async def history(session: Session, service: str, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the revisions of the spec of SERVICE, newest first. * marks the current one."""
     from flota.cli.output.tables import Column, print_rows
-    from flota.client.formatting import since
     from flota.stacks.plan import differences
 
     found, revisions, networks = await revisions_of(session, service)

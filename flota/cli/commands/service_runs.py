@@ -16,6 +16,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.client import lookup
+from flota.client.formatting import since
 from flota.model.command_lines import shell_words
 
 if TYPE_CHECKING:
@@ -102,7 +103,6 @@ async def runs(
 
 
 def _row(run: JobRun) -> dict[str, object]:
-    from flota.client.formatting import since
     from flota.specs.schedules import duration_text, result_text, run_name, state_word
 
     return {

@@ -12,6 +12,7 @@ from flota.cli.service.outcome import FollowOptions, change, change_each
 from flota.cli.session import Session, warn, with_session
 from flota.client import lookup
 from flota.client.errors import InvalidInput
+from flota.client.services import scaled
 
 
 async def go_back(session: Session, service: str, options: FollowOptions, to: int = 0) -> None:
@@ -66,8 +67,6 @@ async def scale(
     session: Session, scales: tuple[str, ...], detach: bool, stall_timeout: float | None, form: str | None, quiet: bool
 ) -> None:
     """Set the number of replicas of one or more services. All are checked before any is changed."""
-    from flota.client.services import scaled
-
     wanted = [_scale(text) for text in scales]
     found = await lookup.every(session, lookup.service, [name for name, _ in wanted])
     changes = []

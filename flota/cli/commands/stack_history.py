@@ -16,9 +16,10 @@ from flota.cli.arguments.options import (
     row_filter_option,
     timeout_option,
 )
-from flota.cli.failures import CommandFailed
+from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
+from flota.client.formatting import since
 from flota.client.names import no_such_stack
 from flota.model.command_lines import shell_words
 
@@ -73,8 +74,6 @@ async def history(session: Session, name: str, form: str | None, no_trunc: bool,
 
 
 def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
-    from flota.client.formatting import since
-
     revision = kept.revision
 
     def short(text: str) -> str:
@@ -137,7 +136,6 @@ async def rollback(
     Restores services with the secrets and configs they had then, and removes services that were added later. A rollback
     is a new revision, so it can be rolled back, too. Volumes and their data are not changed.
     """
-    from flota.cli.failures import BadFlag
     from flota.cli.stack.reporting import printing
     from flota.client.stacks import actions, inventory
     from flota.client.stacks.reporting import Options

@@ -12,6 +12,7 @@ from flota.cli.arguments.options import filter_option, format_option, no_trunc_o
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, reads
+from flota.client.formatting import natural
 from flota.client.names import suggestion_from
 
 _FILTERS = ("id", "label", "mode", "name")
@@ -27,7 +28,6 @@ _MORE = {key: key.upper() for key in ("Commit", "State", "Looked", "Note")}
 async def ls(session: Session, form: str | None, filters: Filters, quiet: bool) -> None:
     """List the stacks that have services or follow a repository."""
     from flota.cli.output.tables import Column, print_rows
-    from flota.client.formatting import natural
     from flota.client.stacks.git_sync import followed, shown
     from flota.client.stacks.inventory import of_stack
     from flota.specs import stack_releases

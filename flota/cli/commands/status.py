@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from flota.cli.arguments.options import inspect_format_option
+from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
@@ -33,7 +34,6 @@ def status(form: str | None, everything: bool, check: bool) -> None:
     is critical.
     """
     if check:
-        from flota.cli.failures import BadFlag
         from flota.cli.nagios import run_check
 
         if form:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli.arguments.options import format_option
+from flota.cli.failures import BadFlag
 from flota.cli.groups import Command, Group
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
@@ -51,7 +52,6 @@ async def df(session: Session, verbose: bool, by: str | None, form: str | None) 
     """Show the disk usage of each node. On a worker, show only that worker's."""
     import grpc
 
-    from flota.cli.failures import BadFlag
     from flota.cli.output import disk_usage
     from flota.cli.swarm.all_nodes import Answers, ask_all
     from flota.v1.disks_pb2 import NodeDiskRequest

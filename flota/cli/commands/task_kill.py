@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.failures import fail_with
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
@@ -22,7 +23,6 @@ async def kill(session: Session, tasks: tuple[str, ...], signal: str) -> None:
     """
     import grpc
 
-    from flota.cli.failures import fail_with
     from flota.v1.tasks_pb2 import SignalTaskRequest
 
     failures = []

@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
-from flota.cli.output.tables import table_lines
+from flota.cli.output.tables import Column, print_rows, table_lines
 from flota.cli.session import Session, with_session
 
 
@@ -23,7 +23,6 @@ from flota.cli.session import Session, with_session
 @with_session
 async def top(session: Session, task: str, arguments: tuple[str, ...], form: str | None) -> None:
     """Show the processes of a task, as ps on its node shows them (ps -ef unless other options are given)."""
-    from flota.cli.output.tables import Column, print_rows
     from flota.v1.tasks_pb2 import TopRequest
 
     answer = await session.tasks.Top(TopRequest(task=task, ps_arguments=arguments))

@@ -24,6 +24,8 @@ from flota.client.files import read_file
 from flota.client.lines import multiline
 from flota.model.command_lines import shell_words
 from flota.model.stack_names import covers, is_prefix
+from flota.specs.errors import BadValue
+from flota.specs.ownership import STACK
 from flota.specs.syntax.pairs import join_fields
 
 if TYPE_CHECKING:
@@ -80,7 +82,6 @@ max_memory_option = click.option(
 
 def quota_of(max_cpus: str | None, max_memory: str | None) -> Quota:
     """The values of --max-cpus and --max-memory. Raises BadFlag."""
-    from flota.specs.errors import BadValue
     from flota.specs.syntax.units import parse_cpus, parse_size
     from flota.v1.users_pb2 import Quota
 
@@ -119,7 +120,6 @@ def quota_fields(cap: Quota, reserved: Quota) -> dict[str, str]:
 
 async def covered_stacks(session: Session, entries: Iterable[str]) -> list[str]:
     """Return a line for each prefix that names its existing stacks: `pr*` also covers production."""
-    from flota.specs.ownership import STACK
     from flota.v1.control_pb2 import ListServicesRequest
 
     if not (prefixes := sorted(set(filter(is_prefix, entries)))):
@@ -142,7 +142,6 @@ def duration_of(expires: str | None) -> Duration | None:
     """The value of --expires. Raises BadFlag."""
     from google.protobuf.duration_pb2 import Duration
 
-    from flota.specs.errors import BadValue
     from flota.specs.syntax.units import NANO, parse_duration
 
     try:

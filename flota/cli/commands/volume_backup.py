@@ -22,6 +22,7 @@ from flota.cli.arguments.options import (
     result_format_option,
     wait_limit_option,
 )
+from flota.cli.failures import BadFlag
 from flota.cli.groups import Command, Group
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
@@ -144,8 +145,6 @@ async def ls(
 
     --backup and --path imply --files.
     """
-    from flota.cli.failures import BadFlag
-
     if files or id or paths:
         if filters or not volume:
             raise BadFlag("--files, --backup and --path need VOLUME, and cannot be combined with --filter")
@@ -210,7 +209,6 @@ async def restore(
     With --path, which may be repeated, only those files are restored. --in-place then stops no task and changes no
     other file. The files that it replaces are kept in the volume VOLUME.overwritten-TIME.
     """
-    from flota.cli.failures import BadFlag
     from flota.v1.backups_pb2 import RestoreVolumeRequest, UndoRestoreRequest
 
     if paths:
@@ -344,7 +342,6 @@ async def rm(session: Session, volume: str, ids: tuple[str, ...], target: str, n
 
 
 async def _location(session: Session, target: str, volume: str, node: str) -> BackupLocation:
-    from flota.cli.failures import BadFlag
     from flota.v1.backups_pb2 import BackupLocation
 
     if not volume:

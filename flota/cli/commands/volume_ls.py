@@ -23,8 +23,9 @@ from flota.cli.volumes.actions import Placed
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.errors import Missing
-from flota.client.formatting import suggestion
+from flota.client.formatting import labels_text, natural, suggestion
 from flota.client.lines import not_found
+from flota.specs.docker_api.filters import Table
 
 _FILTERS = ("name", "label", "driver", "node", "dangling")
 _COLUMNS = (Column("Driver", "DRIVER"), Column("Name", "VOLUME NAME"), Column("Node", "NODE"))
@@ -69,7 +70,6 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
     wanted = Filters(filters, _FILTERS)
     wanted.flag("dangling")
     from flota.cli.arguments.object_filters import without_invalid_patterns
-    from flota.client.formatting import natural
     from flota.specs.docker_api.swarm_filters import VOLUMES
 
     wanted = without_invalid_patterns(wanted)
@@ -103,7 +103,6 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
 def _candidates(listed: list[Placed], wanted: Filters) -> list[Placed]:
     """Return the volumes that pass the filters that need only the managers' data. Raises BadFlag."""
     from flota.cli.arguments.object_filters import matching_names
-    from flota.specs.docker_api.filters import Table
     from flota.specs.docker_api.swarm_filters import VOLUMES
     from flota.v1.types_pb2 import Volume
 
@@ -117,8 +116,6 @@ def _candidates(listed: list[Placed], wanted: Filters) -> list[Placed]:
 
 
 def _row(one: Placed) -> Mapping[str, str]:
-    from flota.client.formatting import labels_text
-
     volume = one.volume
     return {
         "Driver": volume.driver,

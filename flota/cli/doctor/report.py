@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from flota.cli.doctor.finding import Finding
-from flota.cli.output.screen import echo
+from flota.cli.output.screen import echo, is_for_people
 
 _SIGNS = {"ok": ("✓", "green"), "warning": ("!", "yellow"), "failure": ("✗", "red")}
 
@@ -31,7 +31,6 @@ def report(found: list[Finding], form: str | None) -> None:
 
 def _lines(found: list[Finding]) -> list[str]:
     from flota.cli.output.colours import painted
-    from flota.cli.output.screen import is_for_people
     from flota.cli.output.wrapping import remedy_lines
 
     width = max((len(each.area) for each in found), default=0)

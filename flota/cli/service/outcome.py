@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from flota.cli.failures import CommandFailed
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, warn
+from flota.client.errors import NotConverged
+from flota.client.lines import multiline
 from flota.client.services import send_update, set_spec
 from flota.client.session import failure_of
 from flota.model.command_lines import shell_words
@@ -87,8 +89,6 @@ class FollowOptions(NamedTuple):
     async def _wait_for_added(self, session: Session, services: Sequence[Service], history: Sequence[Task]) -> None:
         """Wait for the slots that are not in `history`. The other slots of a paused update stay as they are."""
         from flota.cli.service.shortfalls import shortfalls
-        from flota.client.errors import NotConverged
-        from flota.client.lines import multiline
         from flota.specs.rollout import updates
         from flota.specs.rollout.slots import Slot, survey
 

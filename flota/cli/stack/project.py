@@ -13,6 +13,7 @@ from flota.cli.arguments.content import read_limited
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.output.screen import echo
 from flota.model.command_lines import shell_words
+from flota.model.text_files import decoded
 from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES, SUFFIXES
 
 if TYPE_CHECKING:
@@ -179,8 +180,6 @@ def _usual() -> list[str]:
 
 
 def _standard_input() -> str:
-    from flota.model.text_files import decoded
-
     if sys.stdin.isatty():
         raise BadFlag("standard input is a terminal: name a file, or pipe one in")
     try:

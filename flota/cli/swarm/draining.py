@@ -9,7 +9,6 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Collection
-from typing import TYPE_CHECKING
 
 import grpc
 
@@ -17,6 +16,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.output.repeats import echo_new
 from flota.cli.output.screen import echo
 from flota.cli.service.shortfalls import shortfalls
+from flota.cli.session import Session
 from flota.client.summaries import display_name
 from flota.client.waiting import failure_report
 from flota.client.watch import Selector, View, watch_until
@@ -30,9 +30,6 @@ from flota.specs.services.service_tasks import reason
 from flota.specs.services.task_warnings import about_killed, was_killed
 from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 from flota.v1.objects_pb2 import Node, Task
-
-if TYPE_CHECKING:
-    from flota.cli.session import Session
 
 # Seconds between checks of volume moves and of the time limits below.
 _POLL = 0.5

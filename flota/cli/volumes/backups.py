@@ -12,6 +12,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
+from flota.client.formatting import since
 from flota.client.lines import multiline
 
 if TYPE_CHECKING:
@@ -66,7 +67,6 @@ def described(snapshot: BackupSnapshot) -> str:
 
 def last_verified(test: RestoreTest) -> str:
     """When a restore test last passed, and how long the restore took."""
-    from flota.client.formatting import since
     from flota.specs.volumes.backup_status import time_taken
 
     return f"{since(test.passed_at)}, in {time_taken(test)}" if test.HasField("passed_at") else "never"
@@ -195,7 +195,6 @@ async def print_statuses(
     from google.protobuf.empty_pb2 import Empty
 
     from flota.cli.output.tasks import hostnames
-    from flota.client.formatting import since
     from flota.specs.volumes.backup_status import remark, state
     from flota.v1.control_pb2 import ListNodesRequest
 

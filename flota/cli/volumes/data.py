@@ -8,6 +8,8 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, aclosing, contextmanager, suppress
 
+import grpc
+
 from flota.cli.arguments.destinations import atomic_file
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.output.objects import print_objects
@@ -29,8 +31,6 @@ _TERMINAL_INTERVAL = 0.2
 
 async def import_volume(session: Session, start: ImportStart, source: str, node: str, quiet: bool) -> ImportResult:
     """Import `source`. Raises ClientError, AioRpcError."""
-    import grpc
-
     info = await session.info()
     is_local = not session.remote and not node and info.role != NodeRole.NODE_ROLE_MANAGER
     if is_local:

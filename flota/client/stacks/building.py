@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import grpc
 
@@ -26,14 +25,12 @@ from flota.specs.image_ownership import BUILT_FOR
 from flota.stacks.build_architectures import Swarm, architectures_for, bases, builds_used_by, targets
 from flota.stacks.build_order import prerequisites, providers
 from flota.stacks.errors import one_line
+from flota.stacks.model import Stack
 from flota.stacks.translation.builds import Build
 from flota.stacks.translation.ordering import in_order
 from flota.v1.local_pb2 import Image
 from flota.v1.specs_pb2 import ContainerSpec, ImageVariant, ServiceSpec
 from flota.v1.types_pb2 import Mount, Platform
-
-if TYPE_CHECKING:
-    from flota.stacks.model import Stack
 
 # The limit applies per architecture.
 _MAX_PARALLEL_BUILDS = 4

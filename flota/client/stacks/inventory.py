@@ -4,21 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from flota.client.errors import Missing
+from flota.client.session import Session
 from flota.model.command_lines import shell_words
 from flota.model.stack_records import is_record
 from flota.stacks.model import Stack, StackState
 from flota.stacks.records import from_config, unpack
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.unapplied import LastRevisions, Verdict, judge
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
-    from flota.v1.control_pb2 import ListFilters
-    from flota.v1.objects_pb2 import Service, Task
-    from flota.v1.stack_pb2 import StackRevision, StoredRevision
+from flota.v1.control_pb2 import (
+    ListConfigsRequest,
+    ListFilters,
+    ListNetworksRequest,
+    ListSecretsRequest,
+    ListServicesRequest,
+    ListTasksRequest,
+)
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.stack_pb2 import GetStackRequest, StackRevision, StoredRevision
 
 
 @dataclass
@@ -45,22 +50,16 @@ class Revision(NamedTuple):
 
 def of_stack(name: str) -> ListFilters:
     """The label filter for objects of a stack."""
-    from flota.v1.control_pb2 import ListFilters
-
     return ListFilters(labels={NAMESPACE: name})
 
 
 async def services_of(session: Session, name: str) -> list[Service]:
     """The services of a stack."""
-    from flota.v1.control_pb2 import ListServicesRequest
-
     return list((await session.control.ListServices(ListServicesRequest(filters=of_stack(name)))).services)
 
 
 async def inventory(session: Session, name: str) -> Inventory:
     """Read all objects of a stack."""
-    from flota.v1.control_pb2 import ListConfigsRequest, ListNetworksRequest, ListSecretsRequest
-
     mine = of_stack(name)
     services, networks, secrets, configs = await session.gather(
         services_of(session, name),
@@ -79,9 +78,6 @@ async def inventory(session: Session, name: str) -> Inventory:
 
 async def judged(session: Session, stack: Stack, existing: StackState) -> Verdict:
     """Return what a deploy of `stack` would not apply, as far as a client can tell."""
-    from flota.v1.control_pb2 import ListNetworksRequest
-    from flota.v1.stack_pb2 import GetStackRequest
-
     request = GetStackRequest(name=stack.name, with_revisions=True, with_source=bool(stack.unapplied))
     past = (await session.control.GetStack(request)).revisions
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
@@ -91,8 +87,6 @@ async def judged(session: Session, stack: Stack, existing: StackState) -> Verdic
 
 async def tasks_of(session: Session, service_ids: list[str]) -> list[Task]:
     """The tasks of some services."""
-    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
-
     if not service_ids:
         return []
     request = ListTasksRequest(filters=ListFilters(service_ids=service_ids))
@@ -101,8 +95,6 @@ async def tasks_of(session: Session, service_ids: list[str]) -> list[Task]:
 
 async def history(session: Session, name: str) -> list[Revision]:
     """The revisions of a stack, the newest first."""
-    from flota.v1.stack_pb2 import GetStackRequest
-
     stored = (await session.control.GetStack(GetStackRequest(name=name, with_revisions=True))).revisions
     return [
         Revision(revision, each.outcome, each.unproven_services)

@@ -5,16 +5,13 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING
 
 import grpc
 
 from flota.client.logs import BatchSink, follow
+from flota.client.session import Session
 from flota.client.stacks.inventory import services_of
 from flota.v1.logs_pb2 import LogOptions, LogSelector
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
 
 # Seconds between polls for new services. No lines are lost, because a new service's log is read from its start.
 _POLL_SECONDS = 1.0

@@ -6,21 +6,18 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import takewhile
-from typing import TYPE_CHECKING
 
 import grpc
 
 from flota.client.errors import ClientError, NotConverged, Unavailable
 from flota.client.reconnect import until_true
+from flota.client.session import Session
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.reporting import Reporter, wait_for
 from flota.client.waiting import Display, failure_report
 from flota.specs.findings import Finding
 from flota.specs.stack_releases import mix_of
 from flota.v1.stack_pb2 import Release, StackEvent, StackRun, WatchStackRunRequest
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
 
 # Seconds that the progress display gets to catch up with the leader.
 _DISPLAY_LAG = 10.0

@@ -6,20 +6,17 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import grpc
 
 from flota.client.errors import Conflict, Forbidden, Refused
 from flota.client.lines import error_line
 from flota.client.reconnect import until_true
+from flota.client.session import Session
 from flota.client.stacks.reporting import Reporter
 from flota.model.ids import new_id
 from flota.rpc.errors import names_in, reason_of
 from flota.v1.stack_pb2 import QueueForStackRequest, QueueForStackResponse, RunOptions
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
 
 _POLL_SECONDS = 0.25
 _RENEW_SECONDS = 1.0

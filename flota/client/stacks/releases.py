@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from flota.client.session import Session
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.progress import RunWatcher
+from flota.client.stacks.reporting import Reporter
 from flota.specs.findings import Finding
 from flota.specs.stack_releases import has_way_back, is_active, no_way_back
 from flota.v1.stack_pb2 import DecideReleaseRequest, GetStackRequest, Release
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
-    from flota.client.stacks.reporting import Reporter
 
 
 async def release_of(session: Session, name: str) -> Release:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 
@@ -21,6 +21,7 @@ from flota.client.errors import ClientError, NotConverged, Refused
 from flota.client.lines import lines_of, multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.rollouts import stored_or_evaluated
+from flota.client.session import Session
 from flota.client.stacks.inventory import inventory, judged, tasks_of
 from flota.client.stacks.large.deploy_lock import deploy_lock, who
 from flota.client.stacks.large.removed_tasks import wait_until_gone
@@ -37,17 +38,14 @@ from flota.stacks.additions import apply_additions
 from flota.stacks.difference import by_names, is_any_different
 from flota.stacks.fingerprint import same_secret
 from flota.stacks.label_routes import leave_to_traefik
+from flota.stacks.model import Stack, StackState
 from flota.stacks.older_images import older_images
 from flota.stacks.plan import DeployPlan
 from flota.stacks.plan import plan as make_plan
 from flota.stacks.unnamed import has_commands
 from flota.v1 import control_pb2 as api
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.stack_pb2 import StackChange, StackEvent
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
-    from flota.stacks.model import Stack, StackState
-    from flota.v1.objects_pb2 import Service, Task
 
 _VERBS = {planned.CREATE: "Create", planned.UPDATE: "Update", planned.REMOVE: "Remove"}
 

@@ -13,16 +13,18 @@ import os
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING
+
+import grpc
 
 from flota.client.errors import Conflict
+from flota.client.session import Session
+from flota.client.watch import Selector, View, watch_until
 from flota.model.stack_records import RECORD
 from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
-
-if TYPE_CHECKING:
-    from flota.client.session import Session
-    from flota.v1.objects_pb2 import Config
+from flota.v1.control_pb2 import CreateConfigRequest, GetConfigRequest, RemoveConfigRequest, UpdateConfigRequest
+from flota.v1.objects_pb2 import Config
+from flota.v1.specs_pb2 import ConfigSpec
 
 BEAT_SECONDS = 3.0
 
@@ -79,8 +81,6 @@ class DeployLock:
 
         Returns None once the lock is released, or the lock's config once it has not been renewed for LEASE_SECONDS.
         """
-        from flota.client.watch import Selector, View, watch_until
-
         newest, lease = other, asyncio.timeout(LEASE_SECONDS)
 
         def is_released(view: View) -> bool:
@@ -99,11 +99,6 @@ class DeployLock:
         return None
 
     async def _create(self) -> bool:
-        import grpc
-
-        from flota.v1.control_pb2 import CreateConfigRequest
-        from flota.v1.specs_pb2 import ConfigSpec
-
         spec = ConfigSpec(data=b"turn")
         spec.annotations.name = self._name
         spec.annotations.labels.update(self._labels)
@@ -116,10 +111,6 @@ class DeployLock:
         return True
 
     async def _poll(self) -> Config | None:
-        import grpc
-
-        from flota.v1.control_pb2 import GetConfigRequest
-
         try:
             return (await self._session.control.GetConfig(GetConfigRequest(config_id=self._name))).config
         except grpc.aio.AioRpcError as error:
@@ -129,11 +120,6 @@ class DeployLock:
 
     async def _update(self, config: Config) -> bool:
         """Write this process's labels to `config`; False when it was changed or removed."""
-        import grpc
-
-        from flota.v1.control_pb2 import UpdateConfigRequest
-        from flota.v1.specs_pb2 import ConfigSpec
-
         self._beats += 1
         spec = ConfigSpec()
         spec.annotations.labels.update(self._labels | {BEAT: str(self._beats)})
@@ -148,8 +134,6 @@ class DeployLock:
 
     async def keep(self) -> None:
         """Renew the lease until cancelled, or until another process has taken the lock."""
-        import grpc
-
         loop = asyncio.get_running_loop()
         heard = loop.time()
         while True:
@@ -165,8 +149,6 @@ class DeployLock:
 
     async def taken_by(self) -> str:
         """The current holder, for messages."""
-        import grpc
-
         with suppress(grpc.aio.AioRpcError):
             other = await self._poll()
             if other is not None:
@@ -175,10 +157,6 @@ class DeployLock:
 
     async def release(self) -> None:
         """Release the lock."""
-        import grpc
-
-        from flota.v1.control_pb2 import RemoveConfigRequest
-
         if self._mine is not None:
             with suppress(grpc.aio.AioRpcError):
                 await self._session.control.RemoveConfig(RemoveConfigRequest(config_id=self._mine.id))
