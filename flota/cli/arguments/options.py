@@ -17,36 +17,30 @@ F = TypeVar("F", bound=Callable[..., Any])
 _CLICK_TYPES = {"INTEGER": int, "FLOAT": float, "FILENAME": click.File()}
 
 
-def format_option(function: F) -> F:
-    """--format for lists."""
-    return click.option(
-        "--format",
-        "form",
-        metavar="FORMAT",
-        help="table, table TEMPLATE, json, yaml, or a Go template such as '{{.Name}}'.",
-    )(function)
+# --format for lists.
+format_option = click.option(
+    "--format",
+    "form",
+    metavar="FORMAT",
+    help="table, table TEMPLATE, json, yaml, or a Go template such as '{{.Name}}'.",
+)
 
 
-def data_format_option(function: F) -> F:
-    """--format for reports other than lists: text, or data for programs."""
-    return click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print JSON or YAML.")(function)
+# --format for reports other than lists: text, or data for programs.
+data_format_option = click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print JSON or YAML.")
+# --format for inspect.
+inspect_format_option = click.option(
+    "-f", "--format", "form", metavar="FORMAT", help="json, yaml, or a Go template such as '{{.Spec.Name}}'."
+)
 
 
-def inspect_format_option(function: F) -> F:
-    """--format for inspect."""
-    return click.option(
-        "-f", "--format", "form", metavar="FORMAT", help="json, yaml, or a Go template such as '{{.Spec.Name}}'."
-    )(function)
-
-
-def result_format_option(function: F) -> F:
-    """--format for the result of commands that change something."""
-    return click.option(
-        "--format",
-        "form",
-        metavar="FORMAT",
-        help="Format of the result: json, yaml, or a Go template such as '{{.ID}}'.",
-    )(function)
+# --format for the result of commands that change something.
+result_format_option = click.option(
+    "--format",
+    "form",
+    metavar="FORMAT",
+    help="Format of the result: json, yaml, or a Go template such as '{{.ID}}'.",
+)
 
 
 def pretty_option(function: F) -> F:
@@ -87,50 +81,16 @@ def row_filter_option(*keys: str) -> Callable[[F], F]:
 
 
 def quiet_option(text: str = "Print only IDs.") -> Callable[[F], F]:
-    """-q/--quiet"""
     return click.option("-q", "--quiet", is_flag=True, help=text)
 
 
-def no_trunc_option(function: F) -> F:
-    """--no-trunc"""
-    return click.option("--no-trunc", is_flag=True, help="Do not shorten IDs, images and messages.")(function)
+no_trunc_option = click.option("--no-trunc", is_flag=True, help="Do not shorten IDs, images and messages.")
+no_resolve_option = click.option("--no-resolve", is_flag=True, help="Print IDs instead of names.")
 
 
-def no_resolve_option(function: F) -> F:
-    """--no-resolve"""
-    return click.option("--no-resolve", is_flag=True, help="Print IDs instead of names.")(function)
-
-
-def detach_option(function: F) -> F:
-    """-d/--detach"""
-    return click.option(
-        "-d", "--detach/--no-detach", default=False, help="Return at once instead of waiting for the tasks."
-    )(function)
-
-
-def timeout_option(function: F) -> F:
-    """--timeout for commands that wait. The value is the seconds allowed without progress, or None for no limit."""
-    return click.option(
-        "--timeout",
-        "stall_timeout",
-        default="10m",
-        show_default=True,
-        metavar="DURATION",
-        callback=_seconds,
-        help="Stop waiting after this time without progress (0s = never).",
-    )(function)
-
-
-def wait_limit_option(function: F) -> F:
-    """--timeout for waits that cannot measure progress. The value is for `interrupts.wait_limit`."""
-    return click.option(
-        "--timeout",
-        "limit",
-        default="0s",
-        metavar="DURATION",
-        callback=_seconds,
-        help="Stop waiting after this time (default: never).",
-    )(function)
+detach_option = click.option(
+    "-d", "--detach/--no-detach", default=False, help="Return at once instead of waiting for the tasks."
+)
 
 
 def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float | None:
@@ -141,6 +101,29 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float | N
         return (parse_duration(text) / NANO) or None
     except BadValue as error:
         raise BadFlag(error.of("--timeout")) from None
+
+
+# --timeout for commands that wait. The value is the seconds allowed without progress, or None for no limit.
+timeout_option = click.option(
+    "--timeout",
+    "stall_timeout",
+    default="10m",
+    show_default=True,
+    metavar="DURATION",
+    callback=_seconds,
+    help="Stop waiting after this time without progress (0s = never).",
+)
+
+
+# --timeout for waits that cannot measure progress. The value is for `interrupts.wait_limit`.
+wait_limit_option = click.option(
+    "--timeout",
+    "limit",
+    default="0s",
+    metavar="DURATION",
+    callback=_seconds,
+    help="Stop waiting after this time (default: never).",
+)
 
 
 def refused_option(name: str, why: str, is_flag: bool = False) -> Callable[[F], F]:
@@ -186,16 +169,11 @@ def all_of(*decorators: Callable[[F], F]) -> Callable[[F], F]:
     return decorate
 
 
-def label_option(function: F) -> F:
-    """-l/--label"""
-    return click.option("-l", "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Label (can be repeated).")(
-        function
-    )
-
-
-def force_option(function: F) -> F:
-    """--force for commands that ask before they remove."""
-    return click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")(function)
+label_option = click.option(
+    "-l", "--label", "labels", multiple=True, metavar="KEY=VALUE", help="Label (can be repeated)."
+)
+# --force for commands that ask before they remove.
+force_option = click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
 
 
 def confirmed(warning: str, force: bool) -> bool:

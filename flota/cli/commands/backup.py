@@ -15,7 +15,7 @@ from flota.base.files.durable_files import sync_directory
 from flota.cli import completion
 from flota.cli.arguments.content import read_line
 from flota.cli.arguments.destinations import check_replaceable
-from flota.cli.arguments.options import result_format_option
+from flota.cli.arguments.options import all_of, result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.screen import echo
@@ -122,24 +122,20 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
 
 def restore_options(function: F) -> F:
     """Add the options for the new manager's addresses and for the unlock key."""
-    for option in reversed(
-        [
-            click.option("--advertise-addr", metavar="ADDRESS", help="Address for other nodes, as for swarm init."),
-            click.option("--listen-addr", metavar="ADDRESS", help="Address to listen on (0.0.0.0:2377)."),
-            click.option(
-                "--data-path-addr",
-                metavar="ADDRESS",
-                help="Address or interface for overlay traffic (default: the advertised address).",
-            ),
-            click.option(
-                "--unlock-key-file",
-                type=click.File("rb"),
-                help="File with the unlock key of the backup's swarm (- = standard input; default: ask).",
-            ),
-        ]
-    ):
-        function = option(function)
-    return function
+    return all_of(
+        click.option("--advertise-addr", metavar="ADDRESS", help="Address for other nodes, as for swarm init."),
+        click.option("--listen-addr", metavar="ADDRESS", help="Address to listen on (0.0.0.0:2377)."),
+        click.option(
+            "--data-path-addr",
+            metavar="ADDRESS",
+            help="Address or interface for overlay traffic (default: the advertised address).",
+        ),
+        click.option(
+            "--unlock-key-file",
+            type=click.File("rb"),
+            help="File with the unlock key of the backup's swarm (- = standard input; default: ask).",
+        ),
+    )(function)
 
 
 def checked_options(

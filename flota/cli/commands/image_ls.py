@@ -52,7 +52,7 @@ _NONE = "<none>"
     "-a", "--all", "_everything", is_flag=True, help="Accepted for compatibility; has no effect.", hidden=True
 )
 @click.option("--all-nodes", is_flag=True, help="List the images of all nodes.")
-@node_option
+@node_option()
 @click.option("--digests", is_flag=True, help="Show digests.")
 @filter_option(*_FILTERS)
 @format_option

@@ -26,7 +26,7 @@ _FILTERS = ("until", "label")
 @click.option("--build-cache", is_flag=True, help="Remove the build cache, too.")
 @click.option("--all-nodes", is_flag=True, help="Prune on all nodes.")
 @force_option
-@node_option
+@node_option()
 @with_session
 async def prune(
     session: Session,

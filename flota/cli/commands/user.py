@@ -72,6 +72,14 @@ manager_option = click.option(
 )
 
 
+stack_option = click.option(
+    "--stack",
+    "stacks",
+    multiple=True,
+    metavar="NAME",
+    help="Stack that an operator may change, or a prefix as in 'pr-*' (all).",
+    shell_complete=completion.stacks,
+)
 max_cpus_option = click.option(
     "--max-cpus", metavar="CPUS", help="CPUs that an operator's stacks may reserve together (0: no limit)."
 )
@@ -168,14 +176,7 @@ def user() -> None:
     ],
 )
 @click.option("--role", type=click.Choice(ROLES), required=True, help="Role of the user.")
-@click.option(
-    "--stack",
-    "stacks",
-    multiple=True,
-    metavar="NAME",
-    help="Stack that an operator may change, or a prefix as in 'pr-*' (all).",
-    shell_complete=completion.stacks,
-)
+@stack_option
 @max_cpus_option
 @max_memory_option
 @click.option(

@@ -17,6 +17,7 @@ from flota.cli.commands.user import (
     max_cpus_option,
     max_memory_option,
     quota_of,
+    stack_option,
 )
 from flota.cli.commands.user_removal import warn_of_resignation
 from flota.cli.failures import BadFlag
@@ -43,14 +44,7 @@ def _role(word: str | None) -> UserRole.ValueType:
     ],
 )
 @click.option("--role", type=click.Choice(ROLES), help="Role of a new user.")
-@click.option(
-    "--stack",
-    "stacks",
-    multiple=True,
-    metavar="NAME",
-    help="Stack that an operator may change, or a prefix as in 'pr-*' (all).",
-    shell_complete=completion.stacks,
-)
+@stack_option
 @click.option("--expires", metavar="DURATION", help="How long the invitation can be accepted (1h; at most 168h).")
 @manager_option
 @click.argument("name", shell_complete=completion.users)

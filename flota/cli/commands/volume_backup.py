@@ -27,6 +27,7 @@ from flota.cli.groups import Command, Group
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.cli.volumes import backups
+from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.model.command_lines import shell_words
 
@@ -34,13 +35,7 @@ if TYPE_CHECKING:
     from flota.v1.backups_pb2 import BackupLocation, RestoreVolumeResponse
 
 _volume = click.argument("volume", shell_complete=completion.volumes)
-_reader = click.option(
-    "--node",
-    default="",
-    metavar="NODE",
-    help="Node that reads the target (default: the volume's).",
-    shell_complete=completion.nodes,
-)
+_reader = node_option("Node that reads the target (default: the volume's).")
 
 _paths = click.option(
     "--path", "paths", multiple=True, metavar="PATH", help="Only this file or directory, from the volume's root."
@@ -65,13 +60,7 @@ def backup() -> None:
 @click.option(
     "--to", "target", default="", metavar="TARGET", help=backups.TARGET_HELP, shell_complete=completion.backup_targets
 )
-@click.option(
-    "--node",
-    default="",
-    metavar="NODE",
-    help="Node of the volume, if several have one of this name.",
-    shell_complete=completion.nodes,
-)
+@node_option("Node of the volume, if several have one of this name.")
 @click.option("--before", default="", metavar="COMMAND", help="Command to run in the volume's task first.")
 @click.option("--after", default="", metavar="COMMAND", help="Command to run in the task after the files are read.")
 @click.option("--pause", metavar="DURATION", help="Longest freeze of the volume's writers (default: 5s).")
@@ -170,13 +159,7 @@ async def ls(
 )
 @backups.from_option
 @click.option("--backup", "id", default="", metavar="ID", help="Backup to restore (default: the newest).")
-@click.option(
-    "--node",
-    default="",
-    metavar="NODE",
-    help="Node of the new volume (default: VOLUME's, else any).",
-    shell_complete=completion.nodes,
-)
+@node_option("Node of the new volume (default: VOLUME's, else any).")
 @click.option(
     "--set", "whole_set", is_flag=True, help="Also restore the volumes that were backed up together with VOLUME."
 )
@@ -279,13 +262,7 @@ async def _wait_for_restart(session: Session, service_ids: Sequence[str]) -> Non
     ],
 )
 @backups.from_option
-@click.option(
-    "--node",
-    default="",
-    metavar="NODE",
-    help="Node that runs the test (default: one with space).",
-    shell_complete=completion.nodes,
-)
+@node_option("Node that runs the test (default: one with space).")
 @backups.command_option
 @data_format_option
 @_volume
@@ -304,13 +281,7 @@ async def verify(session: Session, volume: str, target: str, node: str, command:
 
 
 @click.command(cls=Command, examples=["flota volume verify dbdata", "flota volume verify --node w2 dbdata"])
-@click.option(
-    "--node",
-    default="",
-    metavar="NODE",
-    help="Test this node's copy instead of the newest.",
-    shell_complete=completion.nodes,
-)
+@node_option("Test this node's copy instead of the newest.")
 @backups.command_option
 @data_format_option
 @_volume

@@ -27,7 +27,7 @@ from flota.cli.volumes.options import node_option
 @click.option("-o", "--opt", "options", multiple=True, metavar="KEY=VALUE", help="type, device, o, as for mount(8).")
 @click.option("--accept", is_flag=True, help="Accept the node's current data for NAME after a loss or a failed write.")
 @label_option
-@node_option
+@node_option()
 @click.argument("name", required=False, default="", metavar="[NAME]")
 @with_session
 async def create(

@@ -9,10 +9,9 @@ from flota.cli.arguments.options import label_option, quiet_option, result_forma
 from flota.cli.failures import OUTPUT_CLOSED, BadFlag
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
+from flota.cli.volumes.options import node_option
 
-_node_option = click.option(
-    "--node", default="", metavar="NODE", help="The volume's node.", shell_complete=completion.nodes
-)
+_node_option = node_option("The volume's node.")
 
 
 @click.command(

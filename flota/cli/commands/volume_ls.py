@@ -51,7 +51,7 @@ _LOCAL_TIMEOUT, _INSPECT_TIMEOUT = 2.0, 10.0
     ],
 )
 @click.option("--here", is_flag=True, help="List only this node's volumes; needs no manager.")
-@click.option("--node", default="", metavar="NODE", help="Only this node's volumes.", shell_complete=completion.nodes)
+@node_option("Only this node's volumes.")
 @filter_option(*_FILTERS)
 @format_option
 @quiet_option("Print only names.")
@@ -137,7 +137,7 @@ def _row(one: Placed) -> Mapping[str, str]:
         "flota volume inspect --format '{{.Node}}' data",
     ],
 )
-@node_option
+@node_option()
 @inspect_format_option
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...", shell_complete=completion.volumes)
 @reads

@@ -10,6 +10,7 @@ from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
 from flota.cli.volumes.homes import age_of
+from flota.cli.volumes.options import node_option
 from flota.client import lookup
 
 
@@ -21,13 +22,7 @@ from flota.client import lookup
         "flota volume promote --node w2 dbdata",
     ],
 )
-@click.option(
-    "--node",
-    default="",
-    metavar="NODE",
-    help="Take this node's copy instead of the newest.",
-    shell_complete=completion.nodes,
-)
+@node_option("Take this node's copy instead of the newest.")
 @click.option("--dry-run", is_flag=True, help="Only show the chosen copy and its age.")
 @data_format_option
 @click.argument("name", metavar="VOLUME", shell_complete=completion.volumes)

@@ -22,7 +22,7 @@ from flota.model.command_lines import shell_words
 
 @click.command(cls=Command, examples=["flota volume rm data", "flota volume rm --node w2 data"])
 @click.option("-f", "--force", is_flag=True, help="Do not fail if the volume does not exist.")
-@node_option
+@node_option()
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...", shell_complete=completion.volumes)
 @with_session
 async def rm(session: Session, names: tuple[str, ...], force: bool, node: str) -> None:
@@ -49,7 +49,7 @@ async def rm(session: Session, names: tuple[str, ...], force: bool, node: str) -
 @click.option("--all-nodes", is_flag=True, help="Include all nodes.")
 @filter_option("label", short=False)
 @force_option
-@node_option
+@node_option()
 @with_session
 async def prune(
     session: Session, filters: tuple[str, ...], force: bool, node: str, all_nodes: bool, everything: bool

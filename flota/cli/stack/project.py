@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from flota.cli.arguments.content import read_limited
+from flota.cli.arguments.options import all_of
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.output.screen import echo
 from flota.model.command_lines import shell_words
@@ -33,26 +34,22 @@ ship_option = click.option(
 
 def file_options(function: F) -> F:
     """-c, --env-file and --profile: the sources of a stack."""
-    for option in reversed(
-        (
-            click.option(
-                "-c",
-                "--compose-file",
-                "files",
-                multiple=True,
-                metavar="FILE",
-                help=f"Compose file; several are merged, - is standard input (default: {DEFAULT_FILES[0]} here).",
-            ),
-            click.option(
-                "--env-file", "env_files", multiple=True, metavar="FILE", help="Variables (default: .env beside FILE)."
-            ),
-            click.option(
-                "--profile", "profiles", multiple=True, metavar="NAME", help="Enable the services of this profile."
-            ),
-        )
-    ):
-        function = option(function)
-    return function
+    return all_of(
+        click.option(
+            "-c",
+            "--compose-file",
+            "files",
+            multiple=True,
+            metavar="FILE",
+            help=f"Compose file; several are merged, - is standard input (default: {DEFAULT_FILES[0]} here).",
+        ),
+        click.option(
+            "--env-file", "env_files", multiple=True, metavar="FILE", help="Variables (default: .env beside FILE)."
+        ),
+        click.option(
+            "--profile", "profiles", multiple=True, metavar="NAME", help="Enable the services of this profile."
+        ),
+    )(function)
 
 
 def read_sources(files: Sequence[str]) -> tuple[list[str], list[Source]]:
