@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.screen import echo
 from flota.cli.session import Session, with_session
@@ -45,14 +44,11 @@ async def ack(session: Session, code: str, name: str, duration: str, reason: str
     An acknowledged problem stays listed, but raises no alarm. The acknowledgement ends early when the problem clears
     or gets worse.
     """
-    from flota.specs.errors import BadValue
+    from flota.cli.service.scalars import read_flag
     from flota.specs.syntax.units import duration_message, parse_duration
     from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
 
-    try:
-        lasts = duration_message(parse_duration(duration))
-    except BadValue as error:
-        raise BadFlag(error.of("--for")) from None
+    lasts = duration_message(read_flag("for", parse_duration, duration))
     await _send(session, AcknowledgeProblemsRequest(code=code, name=name, duration=lasts, reason=reason))
 
 

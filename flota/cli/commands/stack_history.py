@@ -19,7 +19,7 @@ from flota.cli.arguments.options import (
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, with_session
-from flota.client.formatting import since
+from flota.client.formatting import ellipsis, since
 from flota.client.names import no_such_stack
 from flota.model.command_lines import shell_words
 
@@ -77,7 +77,7 @@ def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
     revision = kept.revision
 
     def short(text: str) -> str:
-        return text if no_trunc or len(text) <= _LONGEST else f"{text[: _LONGEST - 1]}…"
+        return text if no_trunc else ellipsis(text, _LONGEST)
 
     return {
         "Revision": str(revision.revision),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -24,7 +24,6 @@ from flota.client.files import read_file
 from flota.client.lines import multiline
 from flota.model.command_lines import shell_words
 from flota.model.stack_names import covers, is_prefix
-from flota.specs.errors import BadValue
 from flota.specs.ownership import STACK
 from flota.specs.syntax.pairs import join_fields
 
@@ -90,18 +89,13 @@ max_memory_option = click.option(
 
 def quota_of(max_cpus: str | None, max_memory: str | None) -> Quota:
     """The values of --max-cpus and --max-memory. Raises BadFlag."""
+    from flota.cli.service.scalars import read_flag
     from flota.specs.syntax.units import parse_cpus, parse_size
     from flota.v1.users_pb2 import Quota
 
-    def amount(flag: str, parse: Callable[[str], int], text: str | None) -> int | None:
-        try:
-            return None if text is None else parse(text)
-        except BadValue as error:
-            raise BadFlag(error.of(flag)) from None
-
     return Quota(
-        nano_cpus=amount("--max-cpus", parse_cpus, max_cpus),
-        memory_bytes=amount("--max-memory", parse_size, max_memory),
+        nano_cpus=None if max_cpus is None else read_flag("max-cpus", parse_cpus, max_cpus),
+        memory_bytes=None if max_memory is None else read_flag("max-memory", parse_size, max_memory),
     )
 
 
@@ -150,12 +144,10 @@ def duration_of(expires: str | None) -> Duration | None:
     """The value of --expires. Raises BadFlag."""
     from google.protobuf.duration_pb2 import Duration
 
+    from flota.cli.service.scalars import read_flag
     from flota.specs.syntax.units import NANO, parse_duration
 
-    try:
-        return None if expires is None else Duration(seconds=parse_duration(expires) // NANO)
-    except BadValue as error:
-        raise BadFlag(error.of("--expires")) from None
+    return None if expires is None else Duration(seconds=read_flag("expires", parse_duration, expires) // NANO)
 
 
 @click.group(cls=Group, lazy=_LAZY)
@@ -220,7 +212,8 @@ async def create(
     place = directory or Path(name)
     if not ci and place.exists() and any(place.iterdir()):
         raise CommandFailed(f"{place} is not empty: name another directory")
-    csr, key = _asked(request) if request is not None else create_request()
+    # With a request, the private key stays with the user.
+    csr, key = (read_file(request), b"") if request is not None else create_request()
     wanted = UserRole.Value(f"USER_ROLE_{role.upper()}")
     life = duration_of(expires or (_LIFE_FOR_CI if ci else None))
     quota, covered = quota_of(max_cpus, max_memory), await covered_stacks(session, stacks)
@@ -300,11 +293,6 @@ def _for_browser(name: str, certificate: bytes, key: bytes, password: str) -> by
     pair = cast("PKCS12PrivateKeyTypes", load_pem_private_key(key, None))
     encryption = BestAvailableEncryption(password.encode())
     return pkcs12.serialize_key_and_certificates(name.encode(), pair, own, chain, encryption)
-
-
-def _asked(path: Path) -> tuple[bytes, bytes]:
-    """The user's certificate signing request; the private key stays with the user."""
-    return read_file(path), b""
 
 
 def _write(place: Path, files: dict[str, bytes]) -> None:

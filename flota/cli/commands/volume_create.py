@@ -37,8 +37,8 @@ async def create(
 
     Storage that --opt describes is mounted when a task uses the volume.
     """
+    from flota.cli.service.scalars import read_flag
     from flota.cli.service.values import strict_key_value
-    from flota.specs.errors import BadValue
     from flota.specs.syntax.pairs import key_value
     from flota.v1.local_pb2 import CreateVolumeRequest
 
@@ -46,12 +46,6 @@ async def create(
         raise BadFlag("--accept needs the name of a volume")
     request = CreateVolumeRequest(name=name, accept=accept)
     request.driver.name = driver
-    try:
-        request.driver.options.update(map(strict_key_value, options))
-    except BadValue as error:
-        raise BadFlag(error.of("--opt")) from None
-    try:
-        request.labels.update(map(key_value, labels))
-    except BadValue as error:
-        raise BadFlag(error.of("--label")) from None
+    request.driver.options.update(read_flag("opt", strict_key_value, text) for text in options)
+    request.labels.update(read_flag("label", key_value, text) for text in labels)
     echo(await volumes.create(session, node, request))

@@ -46,16 +46,13 @@ async def import_(
     Owners, modes, ACLs, extended attributes, hard links and holes are kept. The import is all or nothing. Until a task
     has used the volume, another import from the same directory copies only the changes.
     """
+    from flota.cli.service.scalars import read_flag
     from flota.cli.volumes import data
-    from flota.specs.errors import BadValue
     from flota.specs.syntax.pairs import key_value
     from flota.v1.volume_data_pb2 import ImportStart
 
     start = ImportStart(name=name, replace=replace)
-    try:
-        start.labels.update(map(key_value, labels))
-    except BadValue as error:
-        raise BadFlag(error.of("--label")) from None
+    start.labels.update(read_flag("label", key_value, text) for text in labels)
     data.report(session, start, await data.import_volume(session, start, source, node, quiet), form)
 
 
@@ -78,17 +75,14 @@ async def export(session: Session, name: str, path: str, pause: str | None, node
 
     If tasks use the volume, they are frozen briefly, and the archive is crash-consistent.
     """
+    from flota.cli.service.scalars import read_flag
     from flota.cli.volumes import data
-    from flota.specs.errors import BadValue
     from flota.specs.syntax.units import parse_duration
     from flota.v1.volume_data_pb2 import ExportRequest
 
     request = ExportRequest(name=name)
     if pause is not None:
-        try:
-            nanoseconds = parse_duration(pause)
-        except BadValue as error:
-            raise BadFlag(error.of("--pause")) from None
+        nanoseconds = read_flag("pause", parse_duration, pause)
         if nanoseconds <= 0:
             raise BadFlag(f"invalid --pause {pause!r}: a duration above 0 is needed")
         request.pause.FromNanoseconds(nanoseconds)

@@ -89,18 +89,14 @@ def project_of(
 
 
 def load_project(
-    files: Sequence[str],
-    env_files: Sequence[str] = (),
-    profiles: Sequence[str] = (),
-    name: str = "",
-    with_variables: bool = True,
+    files: Sequence[str], env_files: Sequence[str] = (), profiles: Sequence[str] = (), with_variables: bool = True
 ) -> Project:
     """Read and merge the files. Raises CommandFailed that names file, line and key."""
     from flota.stacks.errors import ComposeError
 
     paths, sources = read_sources(files)
     try:
-        return project_of(paths, sources, env_files, profiles, name, with_variables)
+        return project_of(paths, sources, env_files, profiles, with_variables=with_variables)
     except ComposeError as error:
         raise CommandFailed(str(error)) from None
 
