@@ -15,6 +15,7 @@ from urllib.parse import unquote, urlencode
 import grpc
 from aiohttp import web
 
+from flota.base.background import cancel
 from flota.client.errors import ClientError
 from flota.client.formatting import capital
 from flota.client.session import failure_of
@@ -187,9 +188,7 @@ class Jobs:
 
     async def close(self) -> None:
         """Cancel running jobs. An interrupted deploy is completed by the next one."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel(*self._tasks)
 
 
 async def _run(job: Job, old: Job | None, work: Callable[[Job], Awaitable[None]], touch: Callable[[], None]) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 from aiohttp import web
 
+from flota.base.background import cancel
 from flota.base.wall_time import wall_time
 from flota.client.logs import BatchSink, follow, select_by_name
 from flota.client.summaries import display_name
@@ -225,8 +226,7 @@ async def lines(request: web.Request) -> web.StreamResponse:
                     await tell(response, *_ending(following))
                     return response
         finally:
-            following.cancel()
-            await asyncio.gather(following, return_exceptions=True)
+            await cancel(following)
     return response
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 from aiohttp import WSMsgType, web
 
+from flota.base.background import cancel
 from flota.client.formatting import seconds_of, short_image
 from flota.client.summaries import display_name, state_word_of, waiting_note
 from flota.dashboard.charts import charts
@@ -111,8 +112,7 @@ async def terminal(request: web.Request) -> web.StreamResponse:
     finally:
         # End the shell when its page is closed.
         call.cancel()
-        showing.cancel()
-        await asyncio.gather(showing, return_exceptions=True)
+        await cancel(showing)
     return socket
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc.aio
 
+from flota.base.background import cancel
 from flota.docker_api.image_warnings import ImageWarnings
 from flota.rpc.channels import local_channel
 from flota.rpc.forward import wrapped
@@ -112,7 +113,5 @@ class Backend:
 
     async def close(self) -> None:
         """Cancel background work, close the channel."""
-        for task in self._kept:
-            task.cancel()
-        await asyncio.gather(*self._kept, return_exceptions=True)
+        await cancel(*self._kept)
         await self.channel.close()

@@ -15,7 +15,7 @@ import grpc.aio
 import structlog
 from aiohttp import web
 
-from flota.base.background import lasting
+from flota.base.background import cancel, lasting
 from flota.base.processes import child
 from flota.base.processes.unused_memory import give_back_memory
 from flota.docker_api.backend import Backend
@@ -156,9 +156,7 @@ async def _until_end(activity: Activity) -> None:
     try:
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in waiting:
-            task.cancel()
-        await asyncio.gather(*waiting, return_exceptions=True)
+        await cancel(*waiting)
 
 
 async def _drained(lines: asyncio.StreamReader) -> None:

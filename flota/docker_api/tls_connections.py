@@ -14,6 +14,7 @@ from contextlib import suppress
 
 import structlog
 
+from flota.base.background import cancel
 from flota.rpc.auth.identity import Shown, shown_in
 
 _log = structlog.get_logger("gateway")
@@ -59,9 +60,7 @@ class TlsConnections:
 
     async def close(self) -> None:
         """Close all connections."""
-        for task in self._open:
-            task.cancel()
-        await asyncio.gather(*self._open, return_exceptions=True)
+        await cancel(*self._open)
 
     async def _one(self, connection: socket.socket, context: ssl.SSLContext) -> None:
         tls = _Tls(connection, context)
@@ -86,9 +85,7 @@ class TlsConnections:
                     try:
                         await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
                     finally:
-                        for one in both:
-                            one.cancel()
-                        await asyncio.gather(*both, return_exceptions=True)
+                        await cancel(*both)
                 finally:
                     del self._shown[protocol]
 

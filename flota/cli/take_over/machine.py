@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import grpc
 
+from flota.base.background import cancel
 from flota.cli.building import build_stack
 from flota.cli.failures import CommandFailed
 from flota.cli.output.progress_bar import ProgressBar
@@ -171,8 +172,7 @@ class RealMachine(RealHost):
             deadline = time.monotonic() + _ACCEPT_SECONDS
             while not (deploying.done() or self.printer.accepted) and time.monotonic() < deadline:
                 await asyncio.wait([deploying], timeout=_POLL_SECONDS)
-            deploying.cancel()
-            await asyncio.gather(deploying, return_exceptions=True)
+            await cancel(deploying)
 
     async def has_converged(self) -> bool:
         return any(entry.outcome == CONVERGED for entry in await history(self.session, self.plan.facts.stack.name))

@@ -17,6 +17,7 @@ import grpc
 import grpc.aio
 from aiohttp import web
 
+from flota.base.background import cancel
 from flota.docker_api.http import Call
 from flota.docker_api.streams import Hijacked
 from flota.rpc.channels import local_channel
@@ -156,6 +157,4 @@ async def _join(wire: Wire, reader: asyncio.StreamReader, writer: asyncio.Stream
     try:
         await asyncio.wait(copying, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in copying:
-            task.cancel()
-        await asyncio.gather(*copying, return_exceptions=True)
+        await cancel(*copying)

@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from flota.base.background import cancel
 from flota.docker_api.buildkit.messages_pb2 import Data, Name
 
 _CHUNK = 1 << 15
@@ -42,9 +43,7 @@ async def agents(channel: grpc.aio.Channel, names: Iterable[str]) -> AsyncIterat
         finally:
             for server in servers:
                 server.close()
-            for task in conversations:
-                task.cancel()
-            await asyncio.gather(*conversations, return_exceptions=True)
+            await cancel(*conversations)
 
 
 async def _has(channel: grpc.aio.Channel, name: str) -> bool:

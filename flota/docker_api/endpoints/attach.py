@@ -8,6 +8,7 @@ from typing import Any
 
 from aiohttp import web
 
+from flota.base.background import cancel
 from flota.docker_api import local_containers
 from flota.docker_api.failures import HttpFailure
 from flota.docker_api.hijacked_streams import Output, detaching, end, first_of, pass_on, requests, size_of
@@ -67,8 +68,7 @@ async def attach(call: Call) -> web.StreamResponse:
             if not output.wire.gone and not feeding.done():
                 raise
         finally:
-            feeding.cancel()
-            await asyncio.gather(feeding, return_exceptions=True)
+            await cancel(feeding)
             await output.wire.finish()
         return output.wire.response
     finally:

@@ -15,6 +15,7 @@ from typing import Any
 import grpc.aio
 from aiohttp import web
 
+from flota.base.background import cancel
 from flota.docker_api import local_containers
 from flota.docker_api.failures import HttpFailure
 from flota.docker_api.hijacked_streams import Output, detaching, end, first_of, pass_on, requests, size_of
@@ -162,8 +163,7 @@ async def start(call: Call) -> web.StreamResponse:
         try:
             found.exit_code = await pass_on(conversation, output, found.started)
         finally:
-            feeding.cancel()
-            await asyncio.gather(feeding, return_exceptions=True)
+            await cancel(feeding)
             # Update the state before closing: the client asks for the exit status as soon as it sees EOF.
             found.running, found.ended_at = False, time.monotonic()
             await output.wire.finish()
