@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from flota.model.task_states import short_name, slot_name
+from flota.model.task_states import slot_name
 from flota.specs.defaults import mode_of
 from flota.specs.docker_api.values import word
 from flota.specs.services.service_tasks import awaits_restart
@@ -18,11 +18,6 @@ def display_name(task: Task, no_resolve: bool = False) -> str:
     """Return web.3, or web.NODE-ID for a global service. `no_resolve` uses the service's ID instead of its name."""
     service = task.service_id if no_resolve else task.service_annotations.name or task.service_id
     return f"{service}.{slot_name(task.slot) or task.node_id}"
-
-
-def state_word_of(task: Task) -> str:
-    """Return the task's state, or "restarting" for a replacement task that waits for its restart."""
-    return "restarting" if awaits_restart(task) else short_name(task.status.state).lower()
 
 
 def waiting_note(task: Task) -> str:

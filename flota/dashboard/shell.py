@@ -12,7 +12,7 @@ from aiohttp import WSMsgType, web
 
 from flota.base.background import cancel
 from flota.client.formatting import seconds_of, short_image
-from flota.client.summaries import display_name, state_word_of, waiting_note
+from flota.client.summaries import display_name, waiting_note
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, require, session_of, show
 from flota.dashboard.periods import period_of
@@ -20,6 +20,7 @@ from flota.dashboard.problems import problems_of
 from flota.dashboard.services import Editable
 from flota.dashboard.view_models import task_renamer
 from flota.model.task_states import is_terminal
+from flota.specs.rollout.slots import state_word
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import ExecRequest, ExecStart, TerminalSize
 from flota.v1.types_pb2 import TaskState
@@ -60,7 +61,7 @@ async def task(request: web.Request) -> web.StreamResponse:
             "name": display_name(found) if found.slot else found.service_annotations.name,
             "node": nodes.get(found.node_id, ""),
             "image": short_image(found.spec.container.image),
-            "state": cell.state if cell else state_word_of(found),
+            "state": cell.state if cell else state_word(found),
             "why": cell.note if cell else found.status.error or waiting_note(found),
             "since": seconds_of(found.status.timestamp),
             "runs": found.status.state == TaskState.TASK_STATE_RUNNING,

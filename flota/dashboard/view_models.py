@@ -12,13 +12,13 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from flota.client.formatting import natural, seconds_of, short_image
-from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
+from flota.client.summaries import display_name, mode_words, ports_text, waiting_note
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.tones import RANKS, status_with
 from flota.model.routes.reverse_proxy import place_of
 from flota.model.task_states import is_one_off, is_presumed_lost, is_release, is_terminal
 from flota.specs.docker_api.values import word
-from flota.specs.rollout import updates
+from flota.specs.rollout import slots, updates
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.status import evaluate
 from flota.specs.schedules import FAILURES, last_result, state_word
@@ -365,7 +365,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         id=task.id,
         name=display_name(task) if task.slot else f"{task.service_annotations.name}@{_name(nodes, task.node_id)}",
         style=style,
-        state={"unready": "not ready", "silent": "node is unreachable"}.get(style) or state_word_of(task),
+        state={"unready": "not ready", "silent": "node is unreachable"}.get(style) or slots.state_word(task),
         hue=hue,
         service=service.spec.annotations.name,
         stack=service.spec.annotations.labels.get(NAMESPACE, ""),

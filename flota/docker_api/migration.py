@@ -14,8 +14,8 @@ from ipaddress import ip_network
 from typing import Any
 
 from flota.docker_api.docker_swarm import DockerSwarm, Json
-from flota.docker_api.migration_data import NO_NODE, Hold, VolumesHere, hold_of
-from flota.docker_api.migration_differences import differences
+from flota.docker_api.migration_data import Hold, VolumesHere, hold_of
+from flota.docker_api.migration_differences import differences, make_portable
 from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
 from flota.model.command_lines import shell_words
@@ -230,15 +230,7 @@ def _service(given: Json, source: DockerSwarm, here: ThisSwarm, networks: Mappin
     if not isinstance(step.spec, ServiceSpec):
         return Step("service", name, None, exists=True) if here.has("service", name) else step
     service = step.spec
-    task = service.task
-    for attachment in task.networks:
-        attachment.target = networks.get(attachment.target, attachment.target)
-    for secret in task.container.secrets:
-        secret.secret_id = ""
-    for config in task.container.configs:
-        config.config_id = ""
-    if NO_NODE in task.placement.constraints:
-        task.placement.constraints.remove(NO_NODE)
+    make_portable(service.task, networks)
     notes = [*clean_service(service), *_service_notes(service, source, here)]
     volumes = VolumesHere(here.names.get("volume", ()), here.seeded_volumes)
     hold = hold_of(service, given.get("ID", ""), source, volumes)

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from flota.docker_api.migration_data import NO_NODE
 from flota.model.networks.network_options import DEFAULT_NETWORK
 from flota.specs.defaults import with_defaults
-from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 
 # The messages whose fields are named separately.
 _PARTS = ("annotations", "task", "container", "placement", "endpoint", "replicated")
@@ -26,6 +26,18 @@ def differences(in_docker: ServiceSpec, here: ServiceSpec, network_names: Mappin
     return list(_differing_fields(theirs, ours))
 
 
+def make_portable(task: TaskSpec, network_names: Mapping[str, str]) -> None:
+    """Replace the ids of one swarm by names, and drop the constraint that stops a service during its move."""
+    for attachment in task.networks:
+        attachment.target = network_names.get(attachment.target, attachment.target)
+    for secret in task.container.secrets:
+        secret.secret_id = ""
+    for config in task.container.configs:
+        config.config_id = ""
+    if NO_NODE in task.placement.constraints:
+        task.placement.constraints.remove(NO_NODE)
+
+
 def _comparable(given: ServiceSpec, network_names: Mapping[str, str]) -> ServiceSpec:
     """Return the spec without what only one of the swarms has. Routes follow from labels."""
     spec = with_defaults(given)
@@ -34,16 +46,9 @@ def _comparable(given: ServiceSpec, network_names: Mapping[str, str]) -> Service
     task = spec.task
     task.ClearField("force_update")
     task.container.ClearField("registry_auth")
-    if NO_NODE in task.placement.constraints:
-        task.placement.constraints.remove(NO_NODE)
-    for attachment in task.networks:
-        attachment.target = network_names.get(attachment.target, attachment.target)
+    make_portable(task, network_names)
     if [attachment.target for attachment in task.networks] == [DEFAULT_NETWORK]:
         task.ClearField("networks")
-    for secret in task.container.secrets:
-        secret.secret_id = ""
-    for config in task.container.configs:
-        config.config_id = ""
     return spec
 
 

@@ -304,7 +304,7 @@ def name_of(task: Task, node: Node | None = None) -> str:
 
 
 def state_word(task: Task) -> str:
-    """Return the task's state for display."""
+    """Return the task's state, or "restarting" for a replacement task that waits for its restart."""
     return "restarting" if awaits_restart(task) else short_name(task.status.state).lower()
 
 

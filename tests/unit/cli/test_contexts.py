@@ -508,7 +508,8 @@ def test_a_stack_is_found_although_ids_begin_with_its_name(swarm: Daemon, flota:
 
 
 def test_the_replacement_of_a_crashed_task_is_shown_as_restarting(working: Daemon, flota: Flota, capfd) -> None:
-    from flota.client.summaries import state_word_of, waiting_note
+    from flota.client.summaries import waiting_note
+    from flota.specs.rollout.slots import state_word
 
     flota("service", "create", "-d", "--name", "bad", "--restart-delay", "1h", "crash")
 
@@ -524,7 +525,7 @@ def test_the_replacement_of_a_crashed_task_is_shown_as_restarting(working: Daemo
     for_scripts = flota("service", "ps", "--format", "{{.DesiredState}}/{{.CurrentState}}", "bad").out
     assert for_scripts.startswith("Ready/Ready ")
     assert "(" not in for_scripts
-    assert state_word_of(waiting()[0]) == "restarting"
+    assert state_word(waiting()[0]) == "restarting"
     assert "failed" in waiting_note(waiting()[0])
     early = deepcopy(waiting()[0])
     early.status.state = TaskState.TASK_STATE_PREPARING
