@@ -12,9 +12,9 @@ from google.protobuf.empty_pb2 import Empty
 from flota.cli.session import Session
 from flota.cli.volumes.backups import last_verified
 from flota.client.formatting import natural
-from flota.client.names import STACK_LABEL
 from flota.client.problems import list_problems
 from flota.rpc.errors import FlotaError
+from flota.specs.ownership import STACK
 from flota.specs.problems import NO_LEADER_CODE, no_leader
 from flota.specs.rollout.status import is_updating
 from flota.specs.services.replicas import tasks_to_run
@@ -98,7 +98,7 @@ def _stacks(services: Iterable[Service], statuses: Mapping[str, ServiceStatus]) 
     """Return the service and task counts per stack. Stacks with missing tasks come first."""
     stacks: dict[str, dict[str, Any]] = {}
     for service in services:
-        name, status = service.spec.annotations.labels.get(STACK_LABEL, ""), statuses.get(service.id, ServiceStatus())
+        name, status = service.spec.annotations.labels.get(STACK, ""), statuses.get(service.id, ServiceStatus())
         stack = stacks.setdefault(name, {"Name": name, "Services": 0, "Running": 0, "Desired": 0})
         stack["Services"] += 1
         stack["Running"] += status.running_tasks

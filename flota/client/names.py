@@ -12,8 +12,6 @@ from flota.specs.ownership import STACK
 if TYPE_CHECKING:
     from flota.client.session import Session
 
-STACK_LABEL = STACK
-
 
 async def names_of(session: Session, kind: str) -> list[str]:
     """List the names of one kind: service, stack, node, network, secret, config, user, volume or image."""
@@ -23,7 +21,7 @@ async def names_of(session: Session, kind: str) -> list[str]:
     match kind:
         case "service" | "stack":
             found = [one.spec.annotations for one in (await control.ListServices(pb.ListServicesRequest())).services]
-            return [one.name if kind == "service" else one.labels.get(STACK_LABEL, "") for one in found]
+            return [one.name if kind == "service" else one.labels.get(STACK, "") for one in found]
         case "node":
             return [one.description.hostname for one in (await control.ListNodes(pb.ListNodesRequest())).nodes]
         case "network":

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, cast
 
-from flota.client.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
+from flota.client.addresses import SSH, TCP, machines_of, socket_path
 from flota.client.daemon_advice import how_to_get_access, how_to_start
 from flota.client.errors import ClientError, Conflict, Forbidden, Missing, NodeOnly, Refused, Unavailable, status_of
 from flota.client.lines import error_line
@@ -43,8 +43,6 @@ if TYPE_CHECKING:
     from flota.v1.volume_data_pb2_grpc import VolumeDataAsyncStub
     from flota.v1.volume_transfers_pb2_grpc import VolumeMovesAsyncStub
     from flota.v1.volumes_pb2_grpc import NodeVolumesAsyncStub
-
-__all__ = ["DEFAULT_HOST", "Session", "address_of", "connect", "failure_of", "socket_path", "unreachable"]
 
 # Exception classes by gRPC status name. Any other status becomes a ClientError.
 _ERRORS: dict[str, type[ClientError]] = {

@@ -17,8 +17,4 @@ async def of_resignation(session: Session, name: str) -> list[Finding]:
     text = f"you are {name}: your dashboard sessions end, and you cannot undo this"
     if any(user.role == UserRole.USER_ROLE_ADMIN and user.name != name for user in users):
         return [Finding(text, remedy="another admin can")]
-    return [
-        Finding(
-            f"{text}; no other user is an admin, so only root on a manager can",
-        )
-    ]
+    return [Finding(f"{text}; no other user is an admin, so only root on a manager can")]

@@ -16,17 +16,6 @@ for _enum in (TaskState, NodeState, NodeAvailability):
     for _name, _value in _enum.items():
         setattr(_enum, _name, _value)
 
-# The observed states from which a task never runs again.
-TERMINAL = frozenset(
-    {
-        TaskState.TASK_STATE_COMPLETE,
-        TaskState.TASK_STATE_SHUTDOWN,
-        TaskState.TASK_STATE_FAILED,
-        TaskState.TASK_STATE_REJECTED,
-        TaskState.TASK_STATE_REMOVE,
-        TaskState.TASK_STATE_ORPHANED,
-    }
-)
 # Slot numbers above those of replicas (specs/limits.py). The release command has RELEASE_SLOT, and canary n has
 # CANARY_SLOTS + n.
 RELEASE_SLOT, CANARY_SLOTS = 2_000_000, 3_000_000

@@ -57,9 +57,8 @@ def _values(enum: "Enum[Any]") -> frozenset[int]:
     return frozenset(enum.values())
 
 
-def check_word(path: str, field: str, value: V, enum: "Enum[V]", but: Collection[str] = ()) -> None:
-    """Raise SpecError unless the value exists in the enum and its word is not in `but`."""
-    if value not in _values(enum) or (but and word(enum, value) in but):
+def check_word(path: str, field: str, value: V, enum: "Enum[V]") -> None:
+    """Raise SpecError unless the value exists in the enum."""
+    if value not in _values(enum):
         shown = word(enum, value) if value in enum.values() else value
-        allowed = listed([each for each in words(enum) if each not in but])
-        raise SpecError.of(path, field, shown, f"allowed are {allowed}")
+        raise SpecError.of(path, field, shown, f"allowed are {listed(words(enum))}")

@@ -104,7 +104,7 @@ class _Aliases:
     def add(self, key: str, alias: str, networks: Iterable[str], location: SourceLocation) -> None:
         remedy = f"connect to {key} instead"
         try:
-            check_alias("alias", alias)
+            check_alias(alias)
         except SpecError:
             note(location, f"{alias} is not a valid DNS name", Severity.NOTE, remedy)
             return

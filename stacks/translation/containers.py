@@ -68,7 +68,7 @@ class Containers:
             here = location.of(service, "volumes").of(volumes, index)
             mount = mount_of(entry)
             if mount.type == Mount.TYPE_VOLUME and mount.source in self._tree.get("volumes", {}):
-                self._set_volume(mount, here)
+                self._set_volume(mount)
             elif mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or "pre_start" in service):
                 # It declares its files disposable, unlike in Compose. A pre_start step often uses one to pass files.
                 effect = "so an update does not keep its data (to keep it, give the volume a name)"
@@ -86,7 +86,7 @@ class Containers:
                 )
             container.mounts.append(mount)
 
-    def _set_volume(self, mount: Mount, location: SourceLocation) -> None:
+    def _set_volume(self, mount: Mount) -> None:
         volumes = self._tree["volumes"]
         entry: Map = volumes[mount.source]
         here = SourceLocation(volumes.place_of(mount.source), ("volumes", mount.source))

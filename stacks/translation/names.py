@@ -15,8 +15,6 @@ IMAGE = "com.docker.stack.image"
 # A service's label: the names of other stacks' services that it did not get as aliases, joined by commas.
 WITHHELD_NAMES = "flota.stack.withheld-names"
 
-_MAX_SERVICE = 63
-
 
 def check_stack_name(name: str) -> str:
     """`name`, if it is valid as a prefix of service names. Raises BadValue."""

@@ -136,7 +136,7 @@ def _set_up_units(remove: bool) -> None:
 def _refuse_old_daemon(program: Path) -> None:
     """Refuse to replace a running daemon whose swarm this release may not be able to run in."""
     from flota.cli.machine import installation
-    from flota.client.session import DEFAULT_HOST
+    from flota.client.target_selection import DEFAULT_HOST
     from flota.model.features import OLDEST_COMMIT, OLDEST_RELEASE, is_too_old
 
     status, running = installation.run([str(program), "-H", DEFAULT_HOST, "version", "--format={{.Server.Version}}"])

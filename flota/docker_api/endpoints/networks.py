@@ -231,9 +231,7 @@ async def _remove_from_swarm(call: Call) -> web.StreamResponse:
             if error.code() != grpc.StatusCode.FAILED_PRECONDITION or time.monotonic() > deadline:
                 raise
             found = await call.backend.control.GetNetwork(GetNetworkRequest(network_id=call.name()))
-            if await _has_users(call, found.network):
-                raise
-            if unused:
+            if await _has_users(call, found.network) or unused:
                 raise
             # The tasks may have ended since the refusal: try once more.
             tasks = (await call.backend.control.ListTasks(ListTasksRequest())).tasks

@@ -18,7 +18,6 @@ from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import ContainerHealth, Mount, PortConfig, TaskState
 
 Json = dict[str, Any]
-_STATES = TaskState
 STATUSES = ("created", "running", "exited", "restarting", "removing", "paused", "dead")
 
 
@@ -63,12 +62,14 @@ def status(local: Local) -> str:
         return "restarting"
     if is_terminal(task) and (plain is None or plain.HasField("started_at")):
         return "exited"
-    return "running" if _STATES.TASK_STATE_STARTING <= task.status.state <= _STATES.TASK_STATE_RUNNING else "created"
+    return (
+        "running" if TaskState.TASK_STATE_STARTING <= task.status.state <= TaskState.TASK_STATE_RUNNING else "created"
+    )
 
 
 def exists(task: Task) -> bool:
     """Whether a container was ever created for a service's task."""
-    return task.status.state >= _STATES.TASK_STATE_READY and task.status.state != _STATES.TASK_STATE_REJECTED
+    return task.status.state >= TaskState.TASK_STATE_READY and task.status.state != TaskState.TASK_STATE_REJECTED
 
 
 def health(local: Local) -> str:

@@ -49,9 +49,9 @@ def check_network_name(name: str) -> None:
     _check("network name", name, _NETWORK, 64, "letters, digits, '-', '_' and '.', beginning with a letter or digit")
 
 
-def check_alias(field: str, alias: str) -> None:
+def check_alias(alias: str) -> None:
     """An additional DNS name of a task, besides its service's."""
-    _check(field, alias, _ALIAS, 253, "DNS labels of letters, digits, '-' and '_', joined by dots")
+    _check("alias", alias, _ALIAS, 253, "DNS labels of letters, digits, '-' and '_', joined by dots")
 
 
 def _check(field: str, value: str, syntax: re.Pattern[str], longest: int, allowed: str) -> None:
