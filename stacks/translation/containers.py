@@ -47,7 +47,7 @@ class Containers:
         security_options(service.get("security_opt", ())).apply(container)
         _set_ulimits(container, service.get("ulimits", {}))
         container.devices.extend(map(parse_device, service.get("devices", ())))
-        self._set_mounts(container, name, service, location)
+        self._set_mounts(container, name, service)
         _drop_hidden_tmpfs(container, service, location)
         self._set_files(container, service)
         for kind in HOOKS:
@@ -62,10 +62,8 @@ class Containers:
             value = escaped(value)
         return f"{key}={value}"
 
-    def _set_mounts(self, container: ContainerSpec, name: str, service: Map, location: SourceLocation) -> None:
-        volumes = service.get("volumes", [])
-        for index, entry in enumerate(volumes):
-            here = location.of(service, "volumes").of(volumes, index)
+    def _set_mounts(self, container: ContainerSpec, name: str, service: Map) -> None:
+        for entry in service.get("volumes", []):
             mount = mount_of(entry)
             if mount.type == Mount.TYPE_VOLUME and mount.source in self._tree.get("volumes", {}):
                 self._set_volume(mount)

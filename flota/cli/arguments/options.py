@@ -16,7 +16,6 @@ from flota.specs.settings.row import Setting
 F = TypeVar("F", bound=Callable[..., Any])
 _CLICK_TYPES = {"INTEGER": int, "FLOAT": float, "FILENAME": click.File()}
 
-
 # --format for lists.
 format_option = click.option(
     "--format",
@@ -24,16 +23,12 @@ format_option = click.option(
     metavar="FORMAT",
     help="table, table TEMPLATE, json, yaml, or a Go template such as '{{.Name}}'.",
 )
-
-
 # --format for reports other than lists: text, or data for programs.
 data_format_option = click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print JSON or YAML.")
 # --format for inspect.
 inspect_format_option = click.option(
     "-f", "--format", "form", metavar="FORMAT", help="json, yaml, or a Go template such as '{{.Spec.Name}}'."
 )
-
-
 # --format for the result of commands that change something.
 result_format_option = click.option(
     "--format",
@@ -86,8 +81,6 @@ def quiet_option(text: str = "Print only IDs.") -> Callable[[F], F]:
 
 no_trunc_option = click.option("--no-trunc", is_flag=True, help="Do not shorten IDs, images and messages.")
 no_resolve_option = click.option("--no-resolve", is_flag=True, help="Print IDs instead of names.")
-
-
 detach_option = click.option(
     "-d", "--detach/--no-detach", default=False, help="Return at once instead of waiting for the tasks."
 )
@@ -113,8 +106,6 @@ timeout_option = click.option(
     callback=_seconds,
     help="Stop waiting after this time without progress (0s = never).",
 )
-
-
 # --timeout for waits that cannot measure progress. The value is for `interrupts.wait_limit`.
 wait_limit_option = click.option(
     "--timeout",
