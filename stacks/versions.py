@@ -77,7 +77,6 @@ def choose_generated(name: str, objects: Mapping[str, Secret], used: Collection[
 
 
 def choose_config(spec: ConfigSpec, objects: Mapping[str, Config]) -> Chosen:
-    """Choose a config's version."""
 
     def fits(config: Config) -> bool:
         return config.spec.template_driver == spec.template_driver and config.spec.data == spec.data

@@ -152,7 +152,6 @@ class Job:
             raise ClientError(self.error)
 
     def warn(self, text: str) -> None:
-        """Add a warning."""
         tones = {Severity.NOTE: "", Severity.DATA_LOSS: "bad"}
         self.say(text, tones.get(Finding.of(text).severity, "busy"))
 

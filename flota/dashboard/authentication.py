@@ -179,7 +179,6 @@ class UserSessions:
             await visitor.session.close()
 
     async def close(self) -> None:
-        """Close all sessions."""
         for shown in [*self._known]:
             await self._forget(shown)
 

@@ -168,7 +168,6 @@ def session_of(request: web.Request) -> Session:
 
 
 def browser_session_of(request: web.Request) -> BrowserSession:
-    """The session of the request."""
     return request[VISITOR]
 
 

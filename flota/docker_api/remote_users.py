@@ -102,7 +102,6 @@ class ManagerHere:
         return await stub.IssueServerCertificate(IssueServerCertificateRequest(csr=request, names=names))
 
     async def close(self) -> None:
-        """Close all channels."""
         for channel in [*self._former, *([self._channel] if self._channel is not None else [])]:
             await channel.close()
 

@@ -67,7 +67,6 @@ class Container:
 
     @property
     def task(self) -> Task:
-        """The container's task."""
         return self.local.task
 
     @property

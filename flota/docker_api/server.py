@@ -73,7 +73,6 @@ class _CommonHandling:
         self._person_of = person_of
 
     def around(self) -> Middleware:
-        """The middleware."""
 
         @web.middleware
         async def around(request: web.Request, handler: Web) -> web.StreamResponse:

@@ -59,7 +59,6 @@ class TlsConnections:
             task.add_done_callback(self._open.discard)
 
     async def close(self) -> None:
-        """Close all connections."""
         await cancel(*self._open)
 
     async def _one(self, connection: socket.socket, context: ssl.SSLContext) -> None:

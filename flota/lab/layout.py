@@ -105,7 +105,6 @@ class Plan:
 
     @property
     def names(self) -> list[str]:
-        """The node names."""
         counts = (("m", self.managers), ("w", self.workers))
         return [f"{letter}{number}" for letter, count in counts for number in range(1, count + 1)]
 

@@ -105,7 +105,6 @@ class Finding(str):
         )
 
     def to_message(self) -> api.Finding:
-        """Return the message."""
         return api.Finding(
             severity=api.Finding.Severity.ValueType(self.severity),
             text=self.text,

@@ -39,12 +39,10 @@ source_of, time_of, data_of = itemgetter(0), itemgetter(1), itemgetter(3)
 
 
 def line_of(message: LogMessage) -> Line:
-    """Convert a message to a line."""
     return _source_of(message), message.timestamp.ToNanoseconds(), message.ordinal, message.data
 
 
 def message_of(line: Line) -> LogMessage:
-    """Convert a line to a message."""
     source, time, ordinal, data = line
     message = LogMessage(ordinal=ordinal, data=data)
     message.MergeFrom(_shared_fields(source))

@@ -31,7 +31,6 @@ class ProgressBar:
         self._bar = True
 
     def clear(self) -> None:
-        """Remove the progress bar."""
         if self._bar:
             order("\r\x1b[K")
             self._bar = False

@@ -68,7 +68,6 @@ def _host_of(node: Node) -> Host:
 
 
 def _vxlan_port_of(cluster: Cluster) -> int:
-    """Return the swarm's VXLAN port."""
     return cluster.data_path_port or _DEFAULT_VXLAN_PORT
 
 

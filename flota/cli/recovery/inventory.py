@@ -95,7 +95,6 @@ class State:
         return found[0].name
 
     def tasks_of(self, service_id: str) -> Iterator[Task]:
-        """Return the service's tasks."""
         return (one for one in self.tasks if one.service_id == service_id)
 
     def lost_nodes(self) -> list[LostNode]:

@@ -76,7 +76,6 @@ class Writer(BatchSink):
             echo(f"Warning: {text}", err=True)
 
     def flush(self) -> None:
-        """Flush the output."""
         sys.stdout.buffer.flush()
         sys.stderr.buffer.flush()
 

@@ -71,7 +71,6 @@ def name_of(node: Node) -> str:
 
 
 def is_manager(node: Node) -> bool:
-    """Whether the node is a manager."""
     return node.role == NodeRole.NODE_ROLE_MANAGER or node.manager_status.raft_id != 0
 
 

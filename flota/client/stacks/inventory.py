@@ -54,7 +54,6 @@ def of_stack(name: str) -> ListFilters:
 
 
 async def services_of(session: Session, name: str) -> list[Service]:
-    """The services of a stack."""
     return list((await session.control.ListServices(ListServicesRequest(filters=of_stack(name)))).services)
 
 
@@ -86,7 +85,6 @@ async def judged(session: Session, stack: Stack, existing: StackState) -> Verdic
 
 
 async def tasks_of(session: Session, service_ids: list[str]) -> list[Task]:
-    """The tasks of some services."""
     if not service_ids:
         return []
     request = ListTasksRequest(filters=ListFilters(service_ids=service_ids))

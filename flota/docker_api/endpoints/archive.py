@@ -44,7 +44,6 @@ def _header(stat: ReadArchiveMessage.Stat) -> str:
 
 
 async def stat_path(call: Call) -> web.StreamResponse:
-    """Stat a path."""
     id, path = await _id_and_path(call)
     async for message in call.backend.containers.ReadArchive(ReadArchiveRequest(id=id, path=path, only_stat=True)):
         return web.Response(headers={_STAT: _header(message.stat)})

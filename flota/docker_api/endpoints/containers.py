@@ -120,7 +120,6 @@ async def _is_based_on(call: Call, image_id: str, ancestors: list[str]) -> bool:
 
 
 async def inspect(call: Call) -> web.StreamResponse:
-    """Inspect a container."""
     local = await local_containers.find(call, call.name())
     image = await local_containers.image_of(call, local)
     places = await _places(call, local.task)

@@ -40,7 +40,6 @@ async def update(call: Call) -> web.StreamResponse:
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """Remove a node."""
     await call.backend.control.RemoveNode(RemoveNodeRequest(node_id=call.name(), force=call.flag("force")))
     return nothing()
 

@@ -49,7 +49,6 @@ async def secret(call: Call) -> web.StreamResponse:
 
 
 async def create_secret(call: Call) -> web.StreamResponse:
-    """Create a secret."""
     request = CreateSecretRequest(spec=requests.secret_spec(await call.body()))
     await stack_deploys.check_not_handed_back(call, request.spec.annotations)
     stack_deploys.note_sharing(call, request.spec.annotations)
@@ -70,7 +69,6 @@ async def update_secret(call: Call) -> web.StreamResponse:
 
 
 async def remove_secret(call: Call) -> web.StreamResponse:
-    """Remove a secret."""
     await call.backend.control.RemoveSecret(RemoveSecretRequest(secret_id=call.name()))
     return nothing(204)
 
@@ -94,14 +92,12 @@ async def configs(call: Call) -> web.StreamResponse:
 
 
 async def config(call: Call) -> web.StreamResponse:
-    """One config."""
     return answer(
         responses.config((await call.backend.control.GetConfig(GetConfigRequest(config_id=call.name()))).config)
     )
 
 
 async def create_config(call: Call) -> web.StreamResponse:
-    """Create a config."""
     request = CreateConfigRequest(spec=requests.config_spec(await call.body()))
     await stack_deploys.check_not_handed_back(call, request.spec.annotations)
     stack_deploys.note_sharing(call, request.spec.annotations)
@@ -122,7 +118,6 @@ async def update_config(call: Call) -> web.StreamResponse:
 
 
 async def remove_config(call: Call) -> web.StreamResponse:
-    """Remove a config."""
     await call.backend.control.RemoveConfig(RemoveConfigRequest(config_id=call.name()))
     return nothing(204)
 

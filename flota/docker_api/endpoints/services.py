@@ -114,7 +114,6 @@ def _shown(service: Service, default_network: str, *, defaults: bool) -> origina
 
 
 async def create(call: Call) -> web.StreamResponse:
-    """Create a service."""
     given = await call.body()
     spec = requests.service_spec(given)
     warnings: list[str] = [*clean_service(spec)]
@@ -189,7 +188,6 @@ async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) ->
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """Remove a service."""
     if not deploy_progress.holds_removal(call):
         await call.backend.control.RemoveService(RemoveServiceRequest(service_id=call.name()))
     return nothing()

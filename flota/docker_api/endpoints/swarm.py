@@ -51,7 +51,6 @@ async def init(call: Call) -> web.StreamResponse:
 
 
 async def join(call: Call) -> web.StreamResponse:
-    """Join a cluster."""
     given = await call.body()
     # Docker's client sends 0.0.0.0:2377 if the user gave no address. Ignore that default, or a node configured to
     # listen on one address would listen on all.
@@ -70,7 +69,6 @@ async def join(call: Call) -> web.StreamResponse:
 
 
 async def leave(call: Call) -> web.StreamResponse:
-    """Leave the cluster."""
     await call.backend.local.Leave(LeaveRequest(force=call.flag("force")))
     return nothing()
 

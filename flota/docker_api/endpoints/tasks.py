@@ -82,7 +82,6 @@ def _shown(task: Task, networks: responses.Networks) -> dict[str, object]:
 
 
 async def inspect(call: Call) -> web.StreamResponse:
-    """One task."""
     task = (await call.backend.control.GetTask(GetTaskRequest(task_id=call.name()))).task
     if call.name() in (task.status.container.container_id, task.status.container.container_id[:12]):
         # GetTask also matches container ids. Reject those: `docker inspect` tries every kind of object, and would

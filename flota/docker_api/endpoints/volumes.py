@@ -39,7 +39,6 @@ async def ls(call: Call) -> web.StreamResponse:
 
 
 async def inspect(call: Call) -> web.StreamResponse:
-    """One volume."""
     for volume in await _all(call, call.name()):
         return answer(shapes.shown(volume))
     raise NotFound(f"get {call.name()}: no such volume")

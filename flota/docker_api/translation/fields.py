@@ -55,7 +55,6 @@ class Fields:
         return any(value is not None for value in self._values.values())
 
     def names(self) -> list[str]:
-        """The names of all fields."""
         return list(self._values)
 
     def at(self, name: str) -> str:

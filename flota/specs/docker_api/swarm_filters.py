@@ -79,12 +79,10 @@ class AnyNetwork(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The network's name."""
         return self.network.spec.annotations.name
 
     @property
     def labels(self) -> Mapping[str, str]:
-        """The network's labels."""
         return self.network.spec.annotations.labels
 
     @property

@@ -38,7 +38,6 @@ def check_mounts(mounts: Iterable[Mount]) -> None:
 
 
 def check_mount(mount: Mount) -> None:
-    """Validate one mount."""
     check_form(mount)
     check_template("source", "mount source", mount.source)
     check_template("target", "mount target", mount.target)

@@ -45,7 +45,6 @@ def check_template_driver(word: str, driver: str) -> None:
 
 
 def check_network_name(name: str) -> None:
-    """The name of a network."""
     _check("network name", name, _NETWORK, 64, "letters, digits, '-', '_' and '.', beginning with a letter or digit")
 
 

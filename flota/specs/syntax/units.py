@@ -64,12 +64,10 @@ def format_duration(nanoseconds: int) -> str:
 
 
 def duration_message(nanoseconds: int) -> Duration:
-    """The protobuf message of a duration."""
     return Duration(seconds=nanoseconds // NANO, nanos=nanoseconds % NANO)
 
 
 def nanoseconds_of(duration: Duration) -> int:
-    """Nanoseconds of a protobuf duration."""
     return duration.seconds * NANO + duration.nanos
 
 

@@ -50,7 +50,6 @@ def keeps_variables() -> bool:
 
 
 def same(value: Any, location: SourceLocation) -> Any:
-    """The value, unchanged."""
     return value
 
 
@@ -144,7 +143,6 @@ def size_or_unlimited(value: Any, location: SourceLocation) -> str:
 
 
 def cpus(value: Any, location: SourceLocation) -> str:
-    """A number of CPUs."""
     return _normalized(value, format_cpus(_parsed(value, location, parse_cpus)))
 
 

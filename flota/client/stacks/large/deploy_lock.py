@@ -156,7 +156,6 @@ class DeployLock:
         return "another user, whose deployment has finished already,"
 
     async def release(self) -> None:
-        """Release the lock."""
         if self._mine is not None:
             with suppress(grpc.aio.AioRpcError):
                 await self._session.control.RemoveConfig(RemoveConfigRequest(config_id=self._mine.id))
