@@ -59,9 +59,10 @@ def test_clients_get_a_valid_certificate_whenever_one_exists(program: str, tmp_p
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(tmp_path / "s"))
         listener.listen()
-        bind = f"bind fd@{listener.fileno()} ssl crt-list {tmp_path}/list strict-sni"
+        # HAProxy refuses a descriptor above its own limit, and this process may have hundreds open.
+        bind = f"bind fd@0 ssl crt-list {tmp_path}/list strict-sni"
         (tmp_path / "cfg").write_text(f"global\n maxconn 50\nfrontend f\n mode http\n timeout client 30s\n {bind}\n")
-        haproxy = subprocess.Popen([TOOLS[program], "-db", "-f", tmp_path / "cfg"], pass_fds=[listener.fileno()])
+        haproxy = subprocess.Popen([TOOLS[program], "-db", "-f", tmp_path / "cfg"], stdin=listener)
     expected = {
         "shop.a.org": "wildcard", "blog.a.org": "wildcard", "alone.org": "expired", "shop.b.org": "rsa",
         "x.b.org": "expired-wildcard", "c.org": "glued", "d.org": "windows", "h2999.e.org": "many",
