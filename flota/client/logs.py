@@ -66,7 +66,7 @@ class BatchSink(ABC):
             _, time, ordinal, before = self._parts[key]
             data = before + data
         if not source.preview:
-            if not data.endswith(b"\n") and len(data) < _MAX_LINE:
+            if not (data.endswith(b"\n") or source.is_last) and len(data) < _MAX_LINE:
                 self._parts[key] = source, time, ordinal, data
                 return None
             self._parts.pop(key, None)

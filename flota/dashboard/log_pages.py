@@ -36,6 +36,8 @@ _TAIL = 100
 _SINCE = {"15m": 900, "1h": 3600, "24h": 86400, "7d": 7 * 86400}
 _MAX_NOTES = 100
 _MAX_CHOICES = 30
+# (time, task, node, stream, text, the number of characters that are cut off)
+_Row = tuple[float, str, str, str, str, int]
 
 
 def plain(data: bytes) -> str:
@@ -52,8 +54,9 @@ class Reader(BatchSink):
         self._task_names = names
         self._tail = tail
         self._counts = Counter[str]()
-        # (time, task, node, stream, text, the number of characters that are cut off)
-        self._lines: list[tuple[float, str, str, str, str, int]] = []
+        self._lines: list[_Row] = []
+        # The text so far of running tasks' slow lines, by task and stream.
+        self._previews: dict[tuple[str, int], _Row] = {}
         self._notes: list[str] = []
         self.is_caught_up = False
         self.changed = asyncio.Event()
@@ -68,9 +71,14 @@ class Reader(BatchSink):
         names = {source: self._task_names.of(source) for source in sources_of(lines)}
         for source, time, _, data in lines:
             stream, text = "err" if source.stream == LogStream.LOG_STREAM_STDERR else "out", plain(data)
-            self._lines.append((time / 1e9, *names[source], stream, text[:_LONGEST], max(0, len(text) - _LONGEST)))
+            row = time / 1e9, *names[source], stream, text[:_LONGEST], max(0, len(text) - _LONGEST)
+            if source.preview:
+                self._previews[source.task_id, source.stream] = row
+            else:
+                self._previews.pop((source.task_id, source.stream), None)
+                self._lines.append(row)
         if self._tail and not self.is_caught_up:
-            self._counts.update(source.task_id for source in map(source_of, lines))
+            self._counts.update(source.task_id for source in map(source_of, lines) if not source.preview)
         if len(self._lines) >= _MAX_WAITING:
             self._has_space.clear()
         self.changed.set()
@@ -92,7 +100,8 @@ class Reader(BatchSink):
         self.changed.clear()
         self._has_space.set()
         reached_tail = self._tail if any(count >= self._tail for count in self._counts.values()) else 0
-        return {"lines": lines, "notes": self._notes, "caughtUp": self.is_caught_up, "reachedTail": reached_tail}
+        state = {"notes": self._notes, "caughtUp": self.is_caught_up, "reachedTail": reached_tail}
+        return {"lines": lines, "previews": list(self._previews.values()), **state}
 
 
 class Names:
@@ -160,7 +169,7 @@ def _search_text(query: Mapping[str, str]) -> str:
 def _options(query: Mapping[str, str], is_live: bool) -> LogOptions:
     """Read the search text and the period. Raises HTTPBadRequest."""
     now = int(wall_time())
-    options = LogOptions(follow=is_live, ignore_case=True)
+    options = LogOptions(follow=is_live, previews=is_live, ignore_case=True)
     if text := _search_text(query):
         set_search(options, [text])
     until = time_parameter(query, "until")

@@ -31,6 +31,7 @@ class Source(NamedTuple):
     stream: LogStream.ValueType = LogStream.LOG_STREAM_UNSPECIFIED
     unfinished: bool = False
     preview: bool = False
+    is_last: bool = False
 
 
 # (source, time in nanoseconds, ordinal, data)
@@ -53,7 +54,7 @@ def message_of(line: Line) -> LogMessage:
 def _source_of(message: LogMessage) -> Source:
     context = message.context
     task = context.service_id, context.node_id, context.task_id, context.service_name, context.slot
-    return Source(*task, context.resumed, message.stream, message.unfinished, message.preview)
+    return Source(*task, context.resumed, message.stream, message.unfinished, message.preview, message.is_last)
 
 
 @lru_cache(maxsize=1024)
@@ -66,7 +67,13 @@ def _shared_fields(source: Source) -> LogMessage:
         slot=source.slot,
         resumed=source.resumed,
     )
-    return LogMessage(context=context, stream=source.stream, unfinished=source.unfinished, preview=source.preview)
+    return LogMessage(
+        context=context,
+        stream=source.stream,
+        unfinished=source.unfinished,
+        preview=source.preview,
+        is_last=source.is_last,
+    )
 
 
 def sources_of(lines: Sequence[Line]) -> list[Source]:

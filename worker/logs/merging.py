@@ -88,7 +88,9 @@ class Reader:
         self._chunks_at_once = _SEARCH_CHUNKS if matches and not matches.sees_all_lines else 1
         self._lines = matches.source if matches else WholeLines(parser, is_search=False)
         self._wants_previews = options.follow and options.previews and not is_search
-        self._streams = options.streams
+        self._streams, self._follows = options.streams, options.follow
+        # Whether a followed log has ended, and only the text after its last newline is left.
+        self._is_at_end = False
         # The last preview of each stream's current line.
         self._previewed: dict[int, bytes] = {}
         self._previewed_at = 0
@@ -165,6 +167,7 @@ class Reader:
                 self._asked_at = wall_time_ns()
             self._is_open = True
             is_over = not self._accept(entries or [], self._asked_at)
+            self._is_at_end = self._follows and ended and entries is None
             if (ended and entries is None) or (is_over and self._is_live_snapshot):
                 # A slow line began before the request, so it is shown even if it has grown since.
                 self._accept(self._unfinished(), TO_THE_END if self._is_live_snapshot else self._asked_at)
@@ -244,7 +247,7 @@ class Reader:
         time, stream, data = entry
         source = self._sources[stream]
         if data[-1:] != b"\n":
-            source = source._replace(unfinished=self._is_live_snapshot, preview=preview)
+            source = source._replace(unfinished=self._is_live_snapshot, preview=preview, is_last=self._is_at_end)
         if self._previewed:
             self._previewed.pop(stream, None)
         if time > self._newest:

@@ -59,7 +59,8 @@
   function status() {
     if (log.trouble) return `${log.trouble}; trying again…`;
     if (isPaused()) return counted(log.waiting.length, "new line");
-    if (log.shown) return counted(log.shown, "line");
+    const rows = log.shown + log.previews.length;
+    if (rows) return counted(rows, "line");
     if (log.caughtUp) return log.words ? `No line contains “${log.words}”.` : "No lines.";
     if (log.ending) return "";
     return log.words ? `Searching for “${log.words}”…` : "Reading…";
@@ -76,6 +77,7 @@
     frame = 0;
     if (!isPaused()) {
       const below = list.scrollHeight - list.scrollTop - list.clientHeight < 40;
+      for (const earlier of log.previewRows) earlier.remove();
       const rows = log.waiting.splice(0, FRAME_LINES).map(row);
       list.append(...rows);
       log.shown += rows.length;
@@ -84,6 +86,8 @@
         list.firstElementChild.remove();
         log.stale = Math.max(0, log.stale - 1);
       }
+      log.previewRows = log.previews.map(row);
+      list.append(...log.previewRows);
       if (log.waiting.length) redraw();
       else if (log.ending && !list.querySelector(".said")) list.append(element("li", "said", log.ending));
       if (below) list.scrollTop = list.scrollHeight;
@@ -95,7 +99,7 @@
   function redraw() {
     frame ||= requestAnimationFrame(draw);
   }
-  function receive({ lines, notes, caughtUp, reachedTail }, before) {
+  function receive({ lines, previews, notes, caughtUp, reachedTail }, before) {
     const fresh = lines.filter((line) => line[0] > (before.get(source(line)) ?? -1));
     for (const line of fresh) log.heard.set(source(line), line[0]);
     log.waiting = log.waiting.concat(fresh);
@@ -103,6 +107,7 @@
       log.dropped += log.waiting.splice(0, log.waiting.length - MAX_LINES).length;
       log.stale = log.shown;
     }
+    log.previews = previews;
     log.caughtUp = caughtUp;
     log.tail ||= reachedTail;
     // Warnings stand above the log, where new lines cannot scroll them away.
@@ -123,8 +128,8 @@
     frame = cancelAnimationFrame(frame);
     const words = filter.q.value.trim();
     const pattern = words && new RegExp(`(${words.replace(/[\\^$.*+?()[\]{}|/]/g, "\\$&")})`, "iu");
-    // `heard` has the time of the last line of each task's streams.
-    log = { words, pattern, waiting: [], shown: 0, stale: 0, dropped: 0, heard: new Map() };
+    // `heard` has the time of the last line of each task's streams. `previews` are the lines without a newline so far.
+    log = { words, pattern, waiting: [], previews: [], previewRows: [], shown: 0, stale: 0, dropped: 0, heard: new Map() };
     const until = filter.until.value && filter.until.validity.valid ? Date.parse(filter.until.value) / 1000 : "";
     const query = { ...whose(), q: words, since: filter.since.value, until };
     remember(query);

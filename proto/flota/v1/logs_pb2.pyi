@@ -300,6 +300,7 @@ class LogMessage(_message.Message):
     ORDINAL_FIELD_NUMBER: _builtins.int
     UNFINISHED_FIELD_NUMBER: _builtins.int
     PREVIEW_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
     stream: Global___LogStream.ValueType
     data: _builtins.bytes
     """One line, or a part of a long one, with its newline if it had one."""
@@ -311,6 +312,8 @@ class LogMessage(_message.Message):
     """Without follow: the task still runs, and `data` does not end its line."""
     preview: _builtins.bool
     """`data` is the text so far of a slow line, such as a prompt. The stream's next message begins with it again."""
+    is_last: _builtins.bool
+    """With follow: `data` has no newline, and its task has ended."""
     @_builtins.property
     def context(self) -> Global___LogContext: ...
     @_builtins.property
@@ -325,10 +328,11 @@ class LogMessage(_message.Message):
         ordinal: _builtins.int = ...,
         unfinished: _builtins.bool = ...,
         preview: _builtins.bool = ...,
+        is_last: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "data", b"data", "ordinal", b"ordinal", "preview", b"preview", "stream", b"stream", "timestamp", b"timestamp", "unfinished", b"unfinished"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["context", b"context", "data", b"data", "is_last", b"is_last", "ordinal", b"ordinal", "preview", b"preview", "stream", b"stream", "timestamp", b"timestamp", "unfinished", b"unfinished"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

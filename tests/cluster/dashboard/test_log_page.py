@@ -38,6 +38,7 @@ def test_the_log_page_says_what_it_has_found_and_what_it_leaves_out(daemon: Daem
         page = new_page(browser, link.partition("/enter")[0])
         page.goto(link)
         search_without_a_match(page, daemon)
+        show_a_prompt(page, daemon)
         show_a_long_log(page, daemon)
         assert page.errors == []
 
@@ -54,6 +55,13 @@ def search_without_a_match(page: Page, daemon: Daemon) -> None:
     expect(page.locator("#told")).to_have_text("No line contains “(nowhere”.", timeout=TIMEOUT)
     expect(page.locator("#missing")).to_be_empty()
     expect(page.locator("#older")).to_be_hidden()
+
+
+def show_a_prompt(page: Page, daemon: Daemon) -> None:
+    prompt = SubscribeLogsMessage(messages=[LogMessage(context={"task_id": "t2"}, data=b"Password:", preview=True)])
+    daemon.logs.answers = [[batch("one"), prompt, batch("two")]]
+    page.goto("/logs?name=web")
+    expect(page.locator("#lines li > span")).to_have_text(["one", "two", "Password:"], timeout=TIMEOUT)
 
 
 def show_a_long_log(page: Page, daemon: Daemon) -> None:

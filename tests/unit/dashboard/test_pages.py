@@ -260,6 +260,25 @@ async def test_the_log_page_learns_what_is_left_out(site: Site, count, length, r
     assert (told["lines"][0][4:], told["reachedTail"]) == (["ä" * 4000, cut], reached_tail)
 
 
+@pytest.mark.parametrize(
+    ("later", "lines", "previews"),
+    [
+        ({"data": b"Loading..", "preview": True}, [], ["Loading.."]),
+        ({"data": b"Loading. done\n"}, ["Loading. done"], []),
+        ({"data": b"Loading. failed", "is_last": True}, ["Loading. failed"], []),
+        ({"data": b"the first part of a long line"}, [], ["Loading."]),
+    ],
+)
+async def test_the_log_page_shows_a_line_without_a_newline_once(site: Site, later, lines, previews) -> None:
+    parts = ({"data": b"Loading.", "preview": True}, later)
+    messages = [LogMessage(context=LogContext(task_id="t1"), **part) for part in parts]
+    site.daemon.logs.answers = [[SubscribeLogsMessage(messages=messages)]]
+    async with aclosing(log_events(site, "name=gone")) as events:
+        told = await anext(events)
+    assert [[row[4] for row in told[kind]] for kind in ("lines", "previews")] == [lines, previews]
+    assert site.daemon.logs.requests[0].options.previews
+
+
 async def test_logs_of_a_removed_service_are_found_by_name(site: Site) -> None:
     assert 'value="gone"' in await site.get("/logs?name=gone")
     line = LogMessage(context=LogContext(task_id="t1", service_name="gone", slot=2), data=b"cause\n")

@@ -30,7 +30,7 @@ def conmon(tmp_path):
 def read(conmon, *, ended=True, after=None, **options):
     messages = []
     with closing(Reader(TaskLog("t", "s", conmon.path, ended), LogOptions(**options), after=after)) as reader:
-        if not options.get("follow"):
+        if ended or not options.get("follow"):
             reader.end()
         while reader.needs_more:
             reader.read_part()
@@ -53,6 +53,17 @@ def test_tail_since_and_resume_start_with_a_whole_line(conmon):
         assert data(conmon, tail=len(LINES) - index) == LINES[index:]
         assert data(conmon, since=message.timestamp) == LINES[index:]
         assert data(conmon, after=position_of(message)) == LINES[index + 1 :]
+
+
+def test_a_follower_learns_that_an_ended_tasks_last_line_gets_no_newline(conmon):
+    def marked(**options):
+        return [message.data for message in read(conmon, follow=True, **options) if message.is_last]
+
+    assert marked() == [b"no end"]
+    assert [line.rstrip() for line in data(conmon, follow=True, text="no e")] == [b"no end"]
+    conmon.write("x\r" * 9000, mark="P")
+    assert data(conmon, follow=True, ended=False)[-1].startswith(b"no endx")
+    assert marked(ended=False) == []
 
 
 def test_a_running_tasks_unfinished_line_is_shown_unless_it_has_just_begun(conmon, monkeypatch):
