@@ -419,7 +419,7 @@ def _check_no_copy(tables: ReadTables, name: str) -> None:
     for node in tables.nodes.by("volume", f"{name}.copy") if tables.volume_homes.by("name", name) else ():
         raise AlreadyExists(
             f"volume {name} has a copy on {node.description.hostname}: go on from it with `flota volume promote "
-            f"{shell_words(name)}`, restore under another name, or first remove {name}.copy"
+            f"{shell_words(name)}` (then --in-place can restore a backup), or restore under another name"
         )
 
 

@@ -265,6 +265,7 @@ WHOLE, IN_PLACE = {"whole_set": True}, {"whole_set": True, "in_place": True}
     several_writers=("flota service stop db", IN_PLACE, service(replicas=2), task()),
     invalid_name=("a/b", {"name": "a/b"}),
     member_has_copy=("logs has a copy on b", WHOLE, LOST, home(name="logs"), node("b", "logs.copy")),
+    way_past_a_copy=("(then --in-place can restore a backup)", WHOLE, LOST, node("b", "data.copy")),
 )
 @on_virtual_time
 async def test_a_refused_restore_downloads_nothing(expected, given):
