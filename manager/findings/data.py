@@ -150,7 +150,8 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
     hostname, mounts = node_name(node), task.spec.container.mounts
     if ties := _image_volume_ties(tables, spec, task):
         text = f"it does not start on another node, as its files in {ties[0].what} stay on {hostname}"
-        yield Finding(text, remedy="a named volume there makes them movable; --lost-after starts it without them")
+        remedy = f"to make them movable, mount a named volume there while {hostname} is active"
+        yield Finding(text, remedy=f"{remedy}; --lost-after starts it without them")
         return
     remedy = f"to keep the service with its data, constrain it to node.hostname=={hostname}"
     without = f"its tasks go on without the data on {hostname}"

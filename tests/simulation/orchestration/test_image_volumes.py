@@ -223,6 +223,9 @@ async def test_a_changed_constraint_leaves_the_files_in_use(world):
     spec = world.store.services.get(world.db).spec
     [finding] = data.left_behind(world.store, spec, task, world.store.nodes.get(home.id))
     assert "does not start on another node" in finding
+    assert (
+        f"mount a named volume there while {world.store.nodes.get(home.id).description.hostname} is active" in finding
+    )
 
 
 @story
