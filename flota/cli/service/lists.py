@@ -320,6 +320,13 @@ def _change_ports(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
     field = spec.endpoint.ports
     gone = [_port_key(port) for port in field if (port.target_port, port.protocol) in removed]
     replaced = {*gone, *map(_port_key, added)}
+    unmatched = removed - {(port.target_port, port.protocol) for port in field}
+    for port in field:
+        # Otherwise the user would believe that the port is closed.
+        if (port.published_port, port.protocol) in unmatched and _port_key(port) not in replaced:
+            raise BadFlag(
+                f"--publish-rm takes the port in the container: {port.published_port} leads to {port.target_port}"
+            )
     for port in inherit_allow(added, [port for port in field if _port_key(port) in replaced]):
         number, kept = port.published_port or port.target_port, ",".join(f"allow={one}" for one in port.allow)
         warn(f"port {number} keeps {kept}; allow=0.0.0.0/0,allow=::/0 opens it to all")

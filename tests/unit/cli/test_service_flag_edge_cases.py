@@ -53,6 +53,25 @@ def test_unset_and_duplicate_variables_and_removal_flags() -> None:
     assert not _made("-p 80-81:80-81", "--publish-rm 80-81").endpoint.ports
 
 
+def test_publish_rm_refuses_the_published_side_of_a_port_that_would_stay_open() -> None:
+    with pytest.raises(BadFlag, match=r"takes the port in the container: 8080 leads to 80$"):
+        _made("-p 8080:80", "--publish-rm 8080")
+
+
+@pytest.mark.parametrize(
+    ("create", "update", "left"),
+    [
+        ("-p 8080:80", "--publish-rm 9090", [8080]),
+        ("-p 8080:80", "--publish-rm 8080/udp", [8080]),
+        ("-p 8080:80", "--publish-rm 8080 --publish-add 8080:80", [8080]),
+        ("-p 8080:80", "--publish-rm 8080 --publish-rm 80", []),
+        ("-p 8080:80 -p 9090:8080", "--publish-rm 8080", [8080]),
+    ],
+)
+def test_publish_rm_may_be_repeated_and_prefers_the_target(create: str, update: str, left: list[int]) -> None:
+    assert [port.published_port for port in _made(create, update).endpoint.ports] == left
+
+
 def test_a_ulimit_is_removed_by_its_name_whatever_the_values() -> None:
     assert not _made("--ulimit core=1", "--ulimit-rm core=2:3").task.container.ulimits
 
