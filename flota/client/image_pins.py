@@ -3,7 +3,8 @@
 All nodes then run the same image, whenever they pull it. The local worker queries the registry, or the leader's worker
 for a remote client. An image that was built or loaded on a node resolves to its ID, by which other nodes fetch it. If
 neither works, the tag is kept, with Docker's warning if the image is from a registry. A service that already has a
-registry's digest for that tag keeps it. That is a failure, because the tag may have moved.
+registry's digest for that tag keeps it. That is a failure, because the tag may have moved, unless the registry has
+answered that the tag no longer exists.
 """
 
 from __future__ import annotations
@@ -53,10 +54,13 @@ class _Pinned(NamedTuple):
 class _NotPinned(Exception):
     """The image could not be resolved. The message is a warning for the user."""
 
-    def __init__(self, image: str, reason: str) -> None:
+    def __init__(self, image: str, error: AioRpcError) -> None:
+        reason = _reason(error)
         super().__init__(f"image {image} could not be accessed on a registry{UNPINNED} ({reason})")
         # The text for a service that keeps its digest.
         self.cause = f"image {image} could not be accessed on a registry ({reason})"
+        # A tag that was deleted, as by a cleanup policy, has no newer image.
+        self.may_have_moved = status_of(error) != "NOT_FOUND"
 
 
 async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = None) -> list[str]:
@@ -76,7 +80,9 @@ async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = 
     except _NotPinned as failure:
         is_same_tag = image_key(_without_digest(current.image)) == image_key(spec.task.container.image)
         if is_same_tag and await _has_registry_digest(session, current.image):
-            raise NotResolved(f"nothing was changed: {failure.cause}") from None
+            if failure.may_have_moved:
+                raise NotResolved(f"nothing was changed: {failure.cause}") from None
+            return [_keep(spec, current, f"keeps its present image: {failure.cause}")]
         return [str(failure)]
     if _would_lose_variants(current, found):
         return [_keep(spec, current, _KEEPS_VARIANTS)]
@@ -118,7 +124,8 @@ async def pin_all(
                     _set(spec, kept)
                 for pinned in {kept.image for kept in current}:
                     if await _has_registry_digest(session, pinned):
-                        unresolved.append(image)
+                        if failure.may_have_moved:
+                            unresolved.append(image)
                         return [f"{failure.cause}: its services keep their present image"]
                 return [str(failure)]
             warnings = [found.warning]
@@ -271,7 +278,7 @@ async def _look_up(session: Session, image: str, services: Sequence[str]) -> _Pi
     except grpc.aio.AioRpcError as error:
         if await _was_loaded(session, name):
             return _Pinned(image)
-        raise _NotPinned(image, _reason(error)) from None
+        raise _NotPinned(image, error) from None
     # An architecture may have several variants, which managers do not distinguish.
     platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
     named_at = found.named_at.ToNanoseconds()
@@ -294,6 +301,7 @@ async def _resolve_for(session: Session, request: ResolveImageRequest, services:
             raise
         if await _was_loaded(session, ImageReference.parse(request.reference).tagged()):
             raise
+        answer = error
         for service in services:
             try:
                 retry = ResolveImageRequest(reference=request.reference, service=service)
@@ -301,7 +309,10 @@ async def _resolve_for(session: Session, request: ResolveImageRequest, services:
             except grpc.aio.AioRpcError as next_error:
                 if next_error.code() not in denials:
                     break
-        raise
+                if next_error.code() == grpc.StatusCode.NOT_FOUND and not request.registry_auth:
+                    # This says more than the refusal of an anonymous request.
+                    answer = next_error
+        raise answer from None
 
 
 async def _resolve(session: Session, request: ResolveImageRequest) -> ResolveImageResponse:

@@ -178,6 +178,7 @@ class Agent(local_pb2_grpc.AgentServicer):
         self.pulled: local_pb2.PullImageRequest | None = None
         # The registries' contents: image → digest. With None, every image was loaded on each node, and keeps its tag.
         self.registry: dict[str, str] | None = None
+        self.registry_error: type[FlotaError] = Unavailable
         self._loaded: set[str] = set()
         self.resolved: list[local_pb2.ResolveImageRequest] = []
         # The platforms of every registry image.
@@ -252,7 +253,7 @@ class Agent(local_pb2_grpc.AgentServicer):
                 answer.named_at.FromSeconds(self.named_at)
                 return answer
         if request.reference not in self.registry:
-            raise Unavailable("registry docker.io cannot be reached: no such host")
+            raise self.registry_error("registry docker.io cannot be reached: no such host")
         return local_pb2.ResolveImageResponse(digest=self.registry[request.reference], platforms=self.platforms)
 
     async def TagImage(self, request: Any, context: Any) -> local_pb2.TagImageResponse:

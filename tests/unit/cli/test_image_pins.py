@@ -8,7 +8,7 @@ import pytest
 
 from flota.client import services
 from flota.client.session import connect
-from flota.rpc.errors import PermissionDenied
+from flota.rpc.errors import NotFound, PermissionDenied, Unavailable
 from flota.v1.local_pb2 import Image, ResolveImageResponse
 from flota.v1.types_pb2 import Platform
 from tests.unit.cli.conftest import Flota
@@ -160,6 +160,35 @@ def test_the_pinned_digest_is_kept_if_the_registry_is_unreachable(
     assert swarm.cluster.service("shop_a").spec.task.container.args == ["new"]
     assert {image_of(swarm, name) for name in ("shop_a", "shop_b")} == {f"web:latest@{ONE}"}
     assert flota("service", "update", "-d", "--image", "web:2", "shop_a").status == 0, "its tasks pull another tag"
+
+
+@pytest.mark.parametrize(
+    ("anonymous", "with_login", "status"),
+    [
+        (NotFound, NotFound, 0),
+        (PermissionDenied, NotFound, 0),
+        (PermissionDenied, PermissionDenied, 1),
+        (PermissionDenied, Unavailable, 1),
+    ],
+)
+def test_a_deleted_tag_keeps_its_digest_and_is_no_failure(
+    swarm, flota, registry, tmp_path, anonymous, with_login, status
+):
+    async def resolve(reference, auth):
+        raise with_login("no")
+
+    file = write(tmp_path, "services: {a: {image: web, deploy: {replicas: 0}}}")
+    deploy(flota, file)
+    registry.clear()
+    swarm.agent.registry_error = anonymous
+    swarm.control._operations.registry = SimpleNamespace(resolve=resolve)
+    for command in (
+        ("stack", "deploy", "-d", "-c", str(file), "shop"),
+        ("service", "update", "-d", "--image=web", "shop_a"),
+    ):
+        done = flota(*command)
+        assert (done.status, "could not be accessed" in done.err) == (status, True)
+        assert image_of(swarm, "shop_a") == f"web:latest@{ONE}"
 
 
 @pytest.mark.parametrize("is_built", [True, False])
