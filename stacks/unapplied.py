@@ -17,7 +17,7 @@ from flota.model.command_lines import shell_words
 from flota.model.networks.network_options import is_encrypted
 from flota.stacks.model import Stack, StackState
 from flota.stacks.records import unpack
-from flota.v1.specs_pb2 import NetworkSpec
+from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
 # The keys are "variable NAME", "runtime SERVICE VALUE", "seccomp SERVICE", "network NAME SETTING" and "volume NAME".
@@ -116,6 +116,10 @@ def judge(stack: Stack, state: StackState, last: LastRevisions) -> Verdict:
         passing.update(entries.keys() & _unrecorded(state))
     for service in stack.services:
         key = f"{SECCOMP} {(name := service.annotations.name)}"
+        if name in state.services:
+            # A deploy by hand records no secret values, but its labels show them already.
+            shown = _labels(service) & _labels(state.services[name].spec)
+            passing.update(f"{LABEL} {name} {label}" for label, _ in shown)
         if _running_profile(name, state):
             passing.discard(key)
         elif service.task.container.seccomp_profile and last.had(key):
@@ -144,9 +148,13 @@ def _unrecorded(state: StackState) -> Iterator[str]:
     """Yield the keys that the stack may run with already, if an earlier release or another client has deployed it."""
     yield from (f"{ENCRYPTION} {name}" for name in state.networks)
     for name, service in state.services.items():
-        container = service.spec.task.container
-        yield from (f"{ACCESS} {name} {mount.target}" for mount in container.mounts if not mount.read_only)
-        yield from (f"{LABEL} {name} {label}" for label in (*service.spec.annotations.labels, *container.labels))
+        mounts = service.spec.task.container.mounts
+        yield from (f"{ACCESS} {name} {mount.target}" for mount in mounts if not mount.read_only)
+        yield from (f"{LABEL} {name} {label}" for label, _ in _labels(service.spec))
+
+
+def _labels(spec: ServiceSpec) -> set[tuple[str, str]]:
+    return {*spec.annotations.labels.items(), *spec.task.container.labels.items()}
 
 
 def _running_profile(name: str, state: StackState) -> str:

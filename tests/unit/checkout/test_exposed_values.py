@@ -4,9 +4,11 @@ import pytest
 
 from flota.checkout.exposed_values import exposed_credentials, exposed_values
 from flota.stacks.model import Stack, StackState
+from flota.stacks.records import pack
 from flota.stacks.unapplied import LastRevisions, judge
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
+from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
 
 def test_only_a_value_in_clear_text_is_reported_and_never_quoted():
@@ -34,3 +36,16 @@ def test_only_a_new_label_with_a_confidential_credential_is_refused(label, text,
     refusal = judge(stack, StackState(), LastRevisions([])).refusal
     assert ("value of TOKEN" in refusal, "hunter22" in refusal, bool(refusal)) == (is_refused, False, is_refused)
     assert not judge(stack, StackState(services={"web": Service(spec=web)}), LastRevisions([])).refusal
+
+
+@pytest.mark.parametrize(("running", "is_refused"), [("me:hunter22", False), ("me:public", True)])
+def test_a_credential_that_a_deploy_by_hand_has_put_into_the_label_is_not_new(running, is_refused):
+    def web(users):
+        labels = {"traefik.http.middlewares.a.basicauth.users": users}
+        return ServiceSpec(annotations={"name": "web", "labels": labels})
+
+    stack = Stack("shop", [web("me:hunter22")])
+    stack.unapplied.update(exposed_credentials(stack, {"HASH": "hunter22"}))
+    by_hand = LastRevisions([StoredRevision(content=pack(StackRevision(lists_unapplied=True)))])
+    refusal = judge(stack, StackState(services={"web": Service(spec=web(running))}), by_hand).refusal
+    assert bool(refusal) == is_refused
