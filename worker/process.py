@@ -275,9 +275,8 @@ class Worker:
         await self._serve(stack)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(self.log_archive.run, "the archive of logs")))
         state = Path(self.config.state_directory)
-        guard = DiskGuard(
-            state, self.disk_survey, self._tasks, self._images.free_up_space, self.log_archive, self._spare
-        )
+        collect, volumes = self._images.free_up_space, self._runtime.volumes
+        guard = DiskGuard(state, self.disk_survey, self._tasks, collect, self.log_archive, self._spare, volumes)
         stack.push_async_callback(cancel, asyncio.create_task(lasting(guard.run, "watching the free disk space")))
         stack.push_async_callback(self._stop_components)
         stack.push_async_callback(self._announce_restart)

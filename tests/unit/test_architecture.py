@@ -83,7 +83,7 @@ LAYERS = {
         files labels metrics engine_events agent logs images.config
         runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
         runtime.network_shares runtime.user_namespace
-        images volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers
+        images disk.sizes volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers
         volumes.identities volumes.histories
         volumes.filling volumes.import_records volumes.origins volumes.pruning
         volumes.transfer.system volumes.transfer.tree volumes.transfer.attributes volumes.unreadable_files

@@ -1,7 +1,7 @@
 """Keeps the node's disk from filling up: deletes archived logs, prunes caches, evicts a task, or reports the cause.
 
-The snapshots that backups have kept go first. It never deletes volume data or the logs of existing tasks, and never
-stops a standalone container. eviction.py chooses the task to evict.
+The snapshots that backups have kept go first. It never deletes the logs of existing tasks or a volume that was ever
+used, and never stops a standalone container. eviction.py chooses the task to evict.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import math
 import os
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,7 +27,8 @@ from flota.worker.disk.spare_space import SpareSpace
 from flota.worker.disk.usage_scan import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
 from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
-from flota.worker.volumes import idle_snapshots
+from flota.worker.volumes import idle_snapshots, saved
+from flota.worker.volumes.store import Volumes
 
 _log = structlog.get_logger("disk")
 # The highest expected write rate, in bytes per second. The guard polls again before writes at this rate could use up
@@ -85,8 +87,9 @@ class DiskGuard:
         collect: Callable[[], Awaitable[None]],
         archive: Archive,
         spare: SpareSpace,
+        volumes: Volumes,
     ) -> None:
-        self._archive, self._spare = archive, spare
+        self._archive, self._spare, self._volumes = archive, spare, volumes
         self._state, self._survey, self._tasks, self._collect = state, survey, tasks, collect
         # Earlier measurements by unit, oldest first.
         self._baselines: dict[str, deque[Measurement]] = defaultdict(lambda: deque(maxlen=_BASELINES))
@@ -95,9 +98,12 @@ class DiskGuard:
     async def run(self) -> None:
         """Runs until cancelled. Raises OSError."""
         now = asyncio.get_running_loop().time
-        examination = _Due()
+        examination, saved_due = _Due(), 0.0
         while True:
             spaces = await self._shrink_archive()
+            if self._volumes.has_saved.is_set():
+                self._volumes.has_saved.clear()
+                examination, saved_due = _Due(), 0.0
             if any(space.free < space.reserve for space in spaces):
                 if examination.is_reached(now(), spaces):
                     levels = [min(space.free, space.reserve) - space.reserve // 4 for space in spaces]
@@ -108,6 +114,10 @@ class DiskGuard:
                     conditions.retain(Code.DISK_FULL)
                     await self._spare.hold()
                 await self._keep_baselines(now(), spaces)
+                # The volumes may have a disk of their own.
+                if now() >= saved_due and not await asyncio.to_thread(self._shares_disk, self._volumes.directory):
+                    saved_due = now() + _RECHECK_INTERVAL
+                    await self._delete_saved_volumes()
             headroom = spaces[0].free - spaces[0].reserve
             await asyncio.sleep(min(max(headroom / _FASTEST_WRITER, _MIN_POLL), _MAX_POLL))
 
@@ -160,8 +170,26 @@ class DiskGuard:
                 return True
             if not any(layer.incomplete for layer in layers):
                 break
+        if await self._delete_saved_volumes():
+            return True
         await self._report_causes()
         return False
+
+    async def _delete_saved_volumes(self) -> bool:
+        """Make room on the volumes' disk if it is nearly full. Returns whether a saved volume was deleted."""
+        is_deleted = False
+        with suppress(OSError):
+            spaces = await asyncio.to_thread(_spaces_of, self._volumes.directory)
+            if (space := next((one for one in spaces if one.free < one.reserve), None)) is None:
+                return False
+            names = [volume.name for volume in await asyncio.to_thread(saved.expiring, self._volumes)]
+            for name in saved_to_delete(await self._survey.volumes(names), space):
+                # A volume stays if a service names it.
+                with suppress(FlotaError):
+                    await self._volumes.remove(name)
+                    _log.warning("deleted a saved volume from a disk that is nearly full", volume=name)
+                    is_deleted = True
+        return is_deleted
 
     async def _evict_one(self, layers: Sequence[DiskItem]) -> bool:
         """Evict the task that fills the disk, if there is one; False if there is none."""
@@ -217,13 +245,17 @@ class DiskGuard:
         return next((space for space in self._spaces() if space.free < space.reserve), None)
 
     def _spaces(self) -> tuple[Space, Space]:
-        disk = os.statvfs(self._state)
-        total = disk.f_blocks * disk.f_frsize
-        size, files = disk_thresholds(total, disk.f_files)
-        return (
-            Space("bytes", total, disk.f_bavail * disk.f_frsize, size),
-            Space("files", disk.f_files, disk.f_favail, files),
-        )
+        return _spaces_of(self._state)
+
+
+def _spaces_of(directory: Path) -> tuple[Space, Space]:
+    disk = os.statvfs(directory)
+    total = disk.f_blocks * disk.f_frsize
+    size, files = disk_thresholds(total, disk.f_files)
+    return (
+        Space("bytes", total, disk.f_bavail * disk.f_frsize, size),
+        Space("files", disk.f_files, disk.f_favail, files),
+    )
 
 
 class _Due:
@@ -234,6 +266,17 @@ class _Due:
 
     def is_reached(self, now: float, spaces: Sequence[Space]) -> bool:
         return now >= self.at or any(space.free < level for space, level in zip(spaces, self.levels, strict=True))
+
+
+def saved_to_delete(volumes: Sequence[DiskItem], space: Space) -> list[str]:
+    """Return the largest saved volumes, until the disk has room or the others together are too small to matter."""
+    names, free, left = [], space.free, sum(map(space.size_of, volumes))
+    for volume in sorted(volumes, key=space.size_of, reverse=True):
+        if free >= space.reserve * RELIEF or left < space.reserve:
+            break
+        names.append(volume.volume)
+        free, left = free + space.size_of(volume), left - space.size_of(volume)
+    return names
 
 
 def causes(items: Iterable[DiskItem], space: Space) -> dict[str, str]:

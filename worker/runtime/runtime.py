@@ -342,7 +342,7 @@ class Runtime:
         data = self._kept_data(directory)
         if await self._in_thread(image_volumes.holds_files if is_held else image_volumes.has_writes, data):
             await saved.save(self.volumes, data, name, labels)
-        return await self._in_thread(self.volumes.get, name) is not None
+        return await saved.confirm(self.volumes, name, labels)
 
     def _kept_data(self, directory: str) -> Path:
         return image_volumes.Places(self._directories.states, self.volumes.directory).data(directory)

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from flota.model.volumes.volume_labels import ANONYMOUS
+from flota.model.volumes.volume_labels import ANONYMOUS, SAVED_RUN_TIME
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.kept_names import original_of, service_of_saved
 from flota.worker.volumes.record import Volume
@@ -22,8 +22,8 @@ async def to_keep(unused: Sequence[Volume], ask: AskManagers) -> dict[str, str]:
     for volume in unused:
         if original := original_of(volume.name):
             kept[volume.name] = f"it may have writes that volume {original} lacks"
-        elif service := service_of_saved(volume.name):
-            kept[volume.name] = f"it has files that service {service} has written"
+        elif (service := service_of_saved(volume.name)) and SAVED_RUN_TIME not in volume.labels:
+            kept[volume.name] = f"it has the files that service {service} had when this node left its swarm"
         elif ANONYMOUS not in volume.labels and not volume.options:
             compared.append(volume)
     try:
@@ -31,6 +31,6 @@ async def to_keep(unused: Sequence[Volume], ask: AskManagers) -> dict[str, str]:
             kept |= await ask([volume.name for volume in compared])
     except FlotaError:
         for volume in compared:
-            if volume.serial:
+            if volume.serial or service_of_saved(volume.name):
                 kept[volume.name] = "the managers could not compare it with the other nodes' states"
     return kept

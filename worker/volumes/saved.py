@@ -6,9 +6,11 @@ See docs/reference/image-volumes.md.
 import asyncio
 import errno
 import os
+import shutil
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
@@ -21,11 +23,12 @@ from flota.specs.ownership import STACK
 from flota.specs.volumes.kept_names import service_of_saved
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver
+from flota.worker.disk.sizes import file_sizes
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import ContainerError
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import copy_up
-from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.store import Volume, Volumes
 from flota.worker.volumes.transfer.system import sync_file_system
 
 # How many earlier volumes stay beside the latest one.
@@ -53,7 +56,7 @@ async def save(volumes: Volumes, data: Path, name: str, labels: Mapping[str, str
     target = volumes.mountpoint(name)
     try:
         async with volumes.lock(name):
-            await _move_or_copy(data, target)
+            await _move_or_copy(data, target, expires=SAVED_RUN_TIME in labels)
     except (OSError, ContainerError):
         # An empty volume would pass for the files. One with files is from an earlier attempt.
         with suppress(FlotaError):
@@ -63,19 +66,34 @@ async def save(volumes: Volumes, data: Path, name: str, labels: Mapping[str, str
     await asyncio.to_thread(sync_directory, target.parent)
     await asyncio.to_thread(mounts.delete, data)
     volumes.changed()
+    volumes.has_saved.set()
     for surplus in await asyncio.to_thread(_surplus, volumes, name, labels) if SAVED_RUN_TIME in labels else ():
         # A volume stays if a service names it.
         with suppress(FlotaError):
             await volumes.remove(surplus)
 
 
-async def _move_or_copy(data: Path, target: Path) -> None:
+async def confirm(volumes: Volumes, name: str, labels: Mapping[str, str]) -> bool:
+    """Return whether the volume exists. If it must not expire, drop its run time. Raises OSError."""
+    async with volumes.lock(name):
+        volume = await asyncio.to_thread(volumes.get, name)
+        if volume is not None and SAVED_RUN_TIME in volume.labels and SAVED_RUN_TIME not in labels:
+            # The end of the task has saved the files before the leave could.
+            await asyncio.to_thread(volumes.write, replace(volume, labels=dict(labels)))
+            volumes.changed()
+    return volume is not None
+
+
+async def _move_or_copy(data: Path, target: Path, *, expires: bool) -> None:
     try:
         await asyncio.to_thread(data.rename, target)
     except OSError as error:
         # The volumes have a disk of their own.
         if error.errno != errno.EXDEV:
             raise
+        if expires and await asyncio.to_thread(lambda: 2 * sum(file_sizes(data)) > shutil.disk_usage(target).free):
+            # The services' writes to their volumes must not fail for this copy.
+            raise OSError(errno.ENOSPC, "the files would take over half of the volumes' free space") from None
         descriptor = await asyncio.to_thread(os.open, target, os.O_RDONLY | os.O_DIRECTORY)
         try:
             await copy_up(data, target)
@@ -84,18 +102,28 @@ async def _move_or_copy(data: Path, target: Path) -> None:
             await in_thread(os.close, descriptor)
 
 
+def expiring(volumes: Volumes) -> list[Volume]:
+    """Return the saved volumes that the node may delete: no leave has saved them, and nothing has used them. Blocks."""
+    return [
+        volume
+        for volume in volumes.all()
+        if service_of_saved(volume.name)
+        and volume.labels.get(SAVED_RUN_TIME, "").isdecimal()
+        and not volume.serial
+        and not exists(volumes.directory / volume.name / "users")
+    ]
+
+
 def _surplus(volumes: Volumes, latest: str, labels: Mapping[str, str]) -> list[str]:
     """Return the earlier volumes of the same service and path, except those of the tasks that ran longest.
 
-    A crash loop therefore cannot push out the files of the task before it. A volume that was ever used stays too.
+    A crash loop therefore cannot push out the files of the task before it.
     """
     earlier = sorted(
         (int(volume.labels[SAVED_RUN_TIME]), volume.name)
-        for volume in volumes.all()
+        for volume in expiring(volumes)
         if service_of_saved(volume.name) == service_of_saved(latest)
         and volume.labels.get(SAVED_PATH) == labels[SAVED_PATH]
-        and volume.labels.get(SAVED_RUN_TIME, "").isdecimal()
         and volume.name != latest
-        and not exists(volumes.directory / volume.name / "users")
     )
     return [name for _, name in earlier[:-_EARLIER]]

@@ -9,6 +9,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.specs.node_names import node_name
+from flota.specs.volumes.kept_names import service_of_saved
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import compare_directories
 from flota.v1.objects_pb2 import Node
@@ -33,6 +34,8 @@ async def _compare(tables: ReadTables, nodes: CopyNodes, node_id: str, names: Se
 
 
 async def _why_kept(tables: ReadTables, nodes: CopyNodes, node_id: str, name: str) -> str:
+    if (service := service_of_saved(name)) and tables.services.by_name(service) is not None:
+        return f"it has files that service {service} has written"
     volume = name.removesuffix(".copy")
     stored = tables.volume_homes.by("name", volume)
     homes = [node for home in stored if (node := tables.nodes.get(home.node_id)) is not None]

@@ -122,6 +122,10 @@ def test_what_a_task_writes_to_shipped_files_is_saved(make_lab, tmp_path: Path) 
     assert sorted(saved()) == sorted([data, file]), "a cache and a lock are no data"
     wait_until(lambda: data in m1.exec(["flota", "status"], check=False).stdout, "status names the volume")
 
+    m1.flota("volume", "create", "--label=flota.saved.run-time=1", gone := "gone.saved-20270101-000000-0000")
+    assert gone in m1.flota("volume", "prune", "--all", "--force")
+    assert len(saved()) == 2, "a prune spares those of a service that exists"
+
     text = text.replace("./data:", "data:").replace("./shop.db:/shop.db", "file:/file")
     deploy(f"{text}volumes: {{data: {{name: {data}}}, file: {{name: {file}}}}}")
     assert run("ls /data; cat /data/* /file/shop.db").split() == [

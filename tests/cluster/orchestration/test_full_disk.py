@@ -121,6 +121,23 @@ def test_a_volume_that_fills_the_disk_is_named_and_its_stack_can_be_removed(mach
     wait_until(lambda: "the disk of node m1" not in status(), "the end of the problem", step=0.5)
 
 
+def test_a_saved_volume_gives_way_unless_it_is_small_or_was_used(machine, tmp_path) -> None:
+    labels = ("--label", "flota.saved.path=/app", "--label", "flota.saved.run-time=1")
+    sizes = {f"{name}.saved-20270101-000000-0000": size for name, size in (("small", 1), ("used", 30), ("log", 20))}
+    small, used, log = sizes
+    for name, size in sizes.items():
+        machine.flota("volume", "create", *labels, name)
+        (machine.disk / "volumes" / name / "_data/file").write_bytes(bytes(size << 20))
+    machine.flota("volume", "export", "-o", str(tmp_path / "used.tar"), used)
+    other = machine.disk / "other"
+    other.write_bytes(bytes(shutil.disk_usage(machine.disk).free - (3 << 20)))
+    try:
+        wait_until(lambda: not (machine.disk / "volumes" / log).exists(), "the deletion", step=0.3)
+    finally:
+        other.unlink()
+    machine.flota("volume", "rm", small, used)
+
+
 def test_a_one_off_task_deletes_a_file_from_the_volume_that_fills_the_disk(machine) -> None:
     script = "echo precious >/data/rows; cat /dev/zero >/data/dump; exec sleep 1d"
     machine.run("db", script, "--mount", "source=rows,target=/data")

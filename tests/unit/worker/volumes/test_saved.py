@@ -3,11 +3,14 @@
 import errno
 import os
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from flota.model.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
+from flota.rpc.errors import Unavailable
 from flota.worker.runtime.image_volumes import has_writes
 from flota.worker.volumes import saved
 from flota.worker.volumes.store import Volumes
@@ -24,6 +27,7 @@ async def save(volumes, number, run_time=None, path="/data"):
     labels = {SAVED_PATH: path} | ({} if run_time is None else {SAVED_RUN_TIME: str(run_time)})
     await saved.save(volumes, data, name := f"db.saved-20270101-000000-{number:04}", labels)
     assert not data.exists()
+    assert volumes.has_saved.is_set()
     return name
 
 
@@ -47,12 +51,29 @@ async def test_the_limit_spares_what_a_leave_has_saved_what_was_used_and_other_p
     assert rows(volumes) == [0, 1, 2, 4, 5, 6]
 
 
-async def test_no_prune_removes_a_saved_volume(volumes):
+@pytest.mark.parametrize(("run_time", "is_answered", "left"), [(1, True, []), (1, False, [0]), (None, True, [0])])
+async def test_a_prune_needs_the_managers_consent_and_spares_what_a_leave_saved(volumes, run_time, is_answered, left):
+    async def ask(names):
+        if not is_answered:
+            raise Unavailable("no answer")
+        return {}
+
+    volumes.kept_by_managers = ask
+    await save(volumes, 0, run_time)
+    await volumes.prune(lambda volume: True)
+    assert rows(volumes) == left
+
+
+@pytest.mark.parametrize("labels", [{}, {SAVED_RUN_TIME: "1"}])
+async def test_a_leave_keeps_what_the_end_of_its_task_has_saved(volumes, labels):
     name = await save(volumes, 0, 1)
-    assert await volumes.prune(lambda volume: True) == ([], {name: "it has files that service db has written"})
+    assert await saved.confirm(volumes, name, {SAVED_PATH: "/data", **labels})
+    assert bool(saved.expiring(volumes)) == bool(labels)
+    assert not await saved.confirm(volumes, "missing", labels)
 
 
-async def test_the_files_are_copied_to_another_disk(volumes, monkeypatch):
+@pytest.fixture
+def another_disk(monkeypatch):
     def rename(source, target):
         raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
 
@@ -64,8 +85,14 @@ async def test_the_files_are_copied_to_another_disk(volumes, monkeypatch):
     monkeypatch.setattr(
         Path, "rename", lambda source, target: (rename if source.name == "_data" else os.rename)(source, target)
     )
-    await save(volumes, 7)
-    assert rows(volumes) == [7]
+
+
+@pytest.mark.parametrize(("run_time", "free", "expected"), [(1, 1 << 30, [7]), (1, 1, []), (None, 1, [7])])
+async def test_a_copy_to_another_disk_leaves_room_there(volumes, another_disk, monkeypatch, run_time, free, expected):
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=free))
+    with nullcontext() if expected else pytest.raises(OSError, match="half of the volumes' free space"):
+        await save(volumes, 7, run_time)
+    assert rows(volumes) == expected
 
 
 @pytest.mark.parametrize("earlier", [[], [0]])
