@@ -67,7 +67,8 @@ def test_either_the_only_task_or_a_release_task_runs_a_step(keys, in_task):
 
 class Rules:
     def __init__(self, **rules):
-        self.clusters = [Cluster(spec=rules)]
+        self.cluster = Cluster(spec=rules)
+        self.clusters = [self.cluster]
 
 
 def test_a_steps_image_is_subject_to_registry_and_signature_policies():
