@@ -162,6 +162,9 @@ class DiskGuard:
                 await self._collect()
         except (OSError, FlotaError) as error:
             _log.warning("cannot collect caches on a disk that is nearly full", reason=repr(error))
+        # A running task must not lose its layer to the files of ended ones.
+        if await self._delete_saved_volumes():
+            return True
         for seconds in (_QUICK_LIMIT, TIME_LIMIT):
             if await asyncio.to_thread(self._scarce) is None:
                 return True
@@ -170,8 +173,6 @@ class DiskGuard:
                 return True
             if not any(layer.incomplete for layer in layers):
                 break
-        if await self._delete_saved_volumes():
-            return True
         await self._report_causes()
         return False
 
@@ -183,8 +184,9 @@ class DiskGuard:
             if (space := next((one for one in spaces if one.free < one.reserve), None)) is None:
                 return False
             names = [volume.name for volume in await asyncio.to_thread(saved.expiring, self._volumes)]
-            for name in saved_to_delete(await self._survey.volumes(names), space):
-                # A volume stays if a service names it.
+            # A volume stays if a service names it, so it does not count as space to gain.
+            named = (await self._volumes.service_users(names)).services if names else {}
+            for name in saved_to_delete(await self._survey.volumes([one for one in names if one not in named]), space):
                 with suppress(FlotaError):
                     await self._volumes.remove(name)
                     _log.warning("deleted a saved volume from a disk that is nearly full", volume=name)

@@ -138,6 +138,24 @@ def test_a_saved_volume_gives_way_unless_it_is_small_or_was_used(machine, tmp_pa
     machine.flota("volume", "rm", small, used)
 
 
+def test_a_saved_volume_gives_way_to_a_running_task_unless_a_stopped_service_mounts_it(machine) -> None:
+    labels = ("--label", "flota.saved.path=/app", "--label", "flota.saved.run-time=1")
+    rows, log = (f"{name}.saved-20270101-000000-0000" for name in ("rows", "log"))
+    machine.flota("volume", "create", *labels, rows)
+    machine.run("stopped", "true", "--replicas", "0", "--mount", f"source={rows},target=/app")
+    machine.flota("volume", "create", *labels, log)
+    for name, size in ((rows, 16), (log, 15)):
+        (machine.disk / "volumes" / name / "_data/file").write_bytes(bytes(size << 20))
+    size = shutil.disk_usage(machine.disk).free - (3 << 20)
+    machine.run("export", f"head -c {size} /dev/zero >/export; exec sleep 1d")
+    try:
+        wait_until(lambda: not (machine.disk / "volumes" / log).exists(), "the deletion", step=0.3)
+        assert "evicted" not in machine.errors("export")
+    finally:
+        machine.flota("service", "rm", "export", "stopped")
+    machine.flota("volume", "rm", rows)
+
+
 def test_a_one_off_task_deletes_a_file_from_the_volume_that_fills_the_disk(machine) -> None:
     script = "echo precious >/data/rows; cat /dev/zero >/data/dump; exec sleep 1d"
     machine.run("db", script, "--mount", "source=rows,target=/data")
