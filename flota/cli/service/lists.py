@@ -320,7 +320,10 @@ def _change_ports(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
     field = spec.endpoint.ports
     gone = [_port_key(port) for port in field if (port.target_port, port.protocol) in removed]
     replaced = {*gone, *map(_port_key, added)}
-    unmatched = removed - {(port.target_port, port.protocol) for port in field}
+    # A value with both sides, such as 8000:80, leaves no doubt about which number is the container's.
+    bare = [text for text in flags.get("publish_rm") or () if not any(mark in text for mark in "=:")]
+    unmatched = {each for text in bare for each in _ports_to_remove(text)}
+    unmatched -= {(port.target_port, port.protocol) for port in field}
     for port in field:
         # Otherwise the user would believe that the port is closed.
         if (port.published_port, port.protocol) in unmatched and _port_key(port) not in replaced:

@@ -62,6 +62,8 @@ def test_publish_rm_refuses_the_published_side_of_a_port_that_would_stay_open() 
     ("create", "update", "left"),
     [
         ("-p 8080:80", "--publish-rm 9090", [8080]),
+        ("-p 80:8080", "--publish-rm 8000:80", [80]),
+        ("-p 80:8080", "--publish-rm published=8000,target=80", [80]),
         ("-p 8080:80", "--publish-rm 8080/udp", [8080]),
         ("-p 8080:80", "--publish-rm 8080 --publish-add 8080:80", [8080]),
         ("-p 8080:80", "--publish-rm 8080 --publish-rm 80", []),
