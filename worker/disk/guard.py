@@ -22,7 +22,7 @@ from flota.rpc.errors import FlotaError
 from flota.specs.syntax.units import format_size
 from flota.v1.local_pb2 import DiskItem
 from flota.worker.agent.node_pressure import RELIEF, disk_thresholds
-from flota.worker.disk.eviction import Measurement, victim
+from flota.worker.disk.eviction import Measurement, victim, without_freed
 from flota.worker.disk.spare_space import SpareSpace
 from flota.worker.disk.usage_scan import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
 from flota.worker.logs.archive import Archive
@@ -164,6 +164,10 @@ class DiskGuard:
             _log.warning("cannot collect caches on a disk that is nearly full", reason=repr(error))
         # A running task must not lose its layer to the files of ended ones.
         if await self._delete_saved_volumes():
+            layers = await self._layers(_QUICK_LIMIT)
+            for space in await asyncio.to_thread(self._spaces):
+                kept = (without_freed(one, space.measurement(layers)) for one in self._baselines[space.unit])
+                self._baselines[space.unit] = deque(kept, maxlen=_BASELINES)
             return True
         for seconds in (_QUICK_LIMIT, TIME_LIMIT):
             if await asyncio.to_thread(self._scarce) is None:

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from flota.v1.local_pb2 import DiskItem
-from flota.worker.disk.eviction import Measurement, victim
+from flota.worker.disk.eviction import Measurement, victim, without_freed
 from flota.worker.disk.guard import Space, causes, saved_to_delete
 from flota.worker.disk.usage_scan import LAYER, LOG, VOLUME, measure
 
@@ -27,6 +27,12 @@ from flota.worker.disk.usage_scan import LAYER, LOG, VOLUME, measure
 )
 def test_only_a_layer_that_fills_the_disk_is_evicted(layers, earlier, evicted) -> None:
     assert victim(Measurement(96, layers), earlier, reserve=5) == evicted
+
+
+@pytest.mark.parametrize(("layer", "evicted"), [(40, None), (90, "a")], ids=["other files grow", "the layer grows"])
+def test_deleted_files_do_not_hide_what_takes_their_place(layer, evicted) -> None:
+    before = without_freed(Measurement(30, {"a": 0}), Measurement(46, {"a": 40}))
+    assert victim(Measurement(96, {"a": layer}), [before], reserve=5) == evicted
 
 
 @pytest.mark.parametrize(
