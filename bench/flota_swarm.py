@@ -101,7 +101,7 @@ class FlotaSwarm:
 
     def init(self) -> None:
         request = InitRequest(advertise_address=self._nodes[0].address)
-        # Docker Swarm, with which the figures are compared, sends clear text.
+        # The default of `flota swarm init`. Docker Swarm, with which the figures are compared, sends clear text.
         request.spec.node_tunnels = NODE_TUNNELS_REQUIRED
         answer = LocalStub(self._channels[0]).Init(request, timeout=_LIMIT)
         self._tokens, self._leader = answer.tokens, answer.address
