@@ -57,7 +57,7 @@ class Features:
             if cluster is not None and cluster.feature_level < level and clock() - since >= WAY_BACK:
                 try:
                     await self._store.update(lambda tx, level=level: raise_level(tx, level))  # type: ignore[misc]
-                    _log.info("all managers have this feature level", level=level)
+                    _log.info("all managers have this feature level", feature_level=level)
                 except FlotaError as error:
                     _log.info("the feature level cannot be raised yet", reason=str(error))
             await asyncio.sleep(aligned(_EVERY))

@@ -4,6 +4,8 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from structlog.processors import add_log_level
+from structlog.testing import capture_logs
 
 from flota.manager.controllers.features import WAY_BACK, Features, common_level
 from flota.manager.raft.interface import MemberStatus
@@ -52,7 +54,10 @@ def test_the_leader_raises_the_level_ten_minutes_after_the_last_manager_is_upgra
         assert level() == LEVEL
         running.cancel()
 
-    run(story())
+    with capture_logs(processors=[add_log_level]) as logs:
+        run(story())
+    raised = [line for line in logs if line["event"] == "all managers have this feature level"]
+    assert [(line["level"], line.get("feature_level")) for line in raised] == [("info", LEVEL)]
 
 
 async def test_a_node_with_a_lower_feature_level_cannot_join_as_a_manager() -> None:
