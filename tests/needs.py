@@ -17,7 +17,7 @@ CACHE = Path(__file__).parents[1] / ".cache"
 # A path is a file that tools/setup/test-tools.sh fetches. A string is an installed program, by name or path.
 TOOLS: dict[str, Path | str] = {
     "apparmor_parser": CACHE / "apparmor/apparmor_parser",
-    "axe-core": CACHE / "axe-core-4.14.1/axe.min.js",
+    "axe-core": CACHE / "axe-core-4.14.2/axe.min.js",
     "bash": "bash",
     "buildx": CACHE / "buildx/bin/docker-buildx",
     "caddy": CACHE / "caddy/caddy",

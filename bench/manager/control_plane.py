@@ -182,7 +182,7 @@ async def put(store: Store, objects: list[StoreObject]) -> None:
     def write(obj: StoreObject, tx: Transaction) -> None:
         tx.create(obj)
 
-    await store.batch([lambda tx, obj=obj: write(obj, tx) for obj in objects])  # type: ignore[misc]
+    await store.batch([lambda tx, obj=obj: write(obj, tx) for obj in objects])
 
 
 def description_of(node_id: str) -> NodeDescription:

@@ -283,7 +283,7 @@ async def create(store: Store, objects: list[StoreObject]) -> None:
     def put(obj: StoreObject, tx: Transaction) -> None:
         tx.create(obj)
 
-    await store.batch([lambda tx, obj=obj: put(obj, tx) for obj in objects])  # type: ignore[misc]
+    await store.batch([lambda tx, obj=obj: put(obj, tx) for obj in objects])
 
 
 async def measure(store: Store, workers: Workers, count: int) -> dict[str, float]:

@@ -22,18 +22,18 @@ def _whole(names: str) -> dict[str, Keys | None]:
 
 
 _UPDATE = _whole("parallelism delay failure_action monitor max_failure_ratio order")
-_DEPLOY = _whole("mode endpoint_mode replicas labels restart_policy") | {
+_DEPLOY: Keys = _whole("mode endpoint_mode replicas labels restart_policy") | {
     "update_config": _UPDATE,
     "rollback_config": _UPDATE,
     "placement": _whole("constraints preferences max_replicas_per_node"),
     "resources": {"limits": _whole("cpus memory pids"), "reservations": _whole("cpus memory generic_resources")},
 }
-_MOUNT = _whole("type source target read_only") | {
+_MOUNT: Keys = _whole("type source target read_only") | {
     "bind": _whole("propagation"),
     "volume": _whole("nocopy"),
     "tmpfs": _whole("size"),
 }
-_SERVICE = _whole(
+_SERVICE: Keys = _whole(
     "cap_add cap_drop command configs depends_on devices dns dns_search entrypoint environment extra_hosts hostname "
     "image init ipc labels logging networks pid privileged read_only secrets security_opt shm_size stdin_open "
     "stop_grace_period stop_signal sysctls tmpfs tty ulimits user userns_mode working_dir"

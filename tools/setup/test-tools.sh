@@ -83,7 +83,7 @@ if [ ! -x .cache/canaille/bin/canaille ]; then
 fi
 
 # The accessibility checker that runs in the dashboard's pages.
-axe="axe-core-4.14.1"
+axe="axe-core-4.14.2"
 if [ ! -f ".cache/$axe/axe.min.js" ]; then
   say "fetching axe-core, for tests"
   mkdir -p ".cache/$axe"

@@ -41,7 +41,7 @@ def process_of(config: dict[str, Any], wanted: Execution, root: Path, available:
         raise BadContainer("no command: say what to run in the container")
     if wanted.directory and not wanted.directory.startswith("/"):
         raise BadContainer(f"invalid workdir {wanted.directory!r}: an absolute path is needed")
-    result = dict(base) | {"args": list(wanted.command), "terminal": wanted.terminal}
+    result: dict[str, Any] = dict(base) | {"args": list(wanted.command), "terminal": wanted.terminal}
     if wanted.directory:
         result["cwd"] = wanted.directory
     values = {name: value for name, _, value in (entry.partition("=") for entry in base["env"])}

@@ -94,7 +94,7 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
         return
     homes = await volume_homes.homes(session, limit=_LOCAL_TIMEOUT if here else None)
     rows = [{**_row(one), **homes.columns(one.volume.name, one.node)} for one in found]
-    columns = (*_COLUMNS, *_OF_HOMES) if any(row["Home"] for row in rows) else _COLUMNS
+    columns: tuple[Column, ...] = (*_COLUMNS, *_OF_HOMES) if any(row["Home"] for row in rows) else _COLUMNS
     if any(row["Progress"] for row in rows):
         columns = (*columns, _PROGRESS)
     print_rows(columns, rows, form, more_headers=_MORE, labels=[one.volume.labels for one in found])

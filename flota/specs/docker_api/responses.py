@@ -80,7 +80,7 @@ def service_status(status: ServiceStatus) -> Json:
 def task(task: objects.Task, networks: Networks | None = None) -> Json:
     """GET /tasks/{id}. Given `networks` (by id), the task's networks are included in full, as in Docker."""
     status = task.status
-    shape = head(task) | {
+    shape: Json = head(task) | {
         "Labels": {},
         "Spec": task_spec(task.spec),
         "ServiceID": task.service_id,

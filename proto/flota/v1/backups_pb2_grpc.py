@@ -9,7 +9,7 @@ from flota.v1 import recovery_pb2 as flota_dot_v1_dot_recovery__pb2
 from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -7,7 +7,7 @@ from flota.v1 import containers_pb2 as flota_dot_v1_dot_containers__pb2
 from flota.v1 import logs_pb2 as flota_dot_v1_dot_logs__pb2
 from flota.v1 import tasks_pb2 as flota_dot_v1_dot_tasks__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -12,7 +12,7 @@ from flota.v1 import reboots_pb2 as flota_dot_v1_dot_reboots__pb2
 from flota.v1 import stack_pb2 as flota_dot_v1_dot_stack__pb2
 from flota.v1 import store_pb2 as flota_dot_v1_dot_store__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

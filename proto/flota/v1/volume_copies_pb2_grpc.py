@@ -5,7 +5,7 @@ import warnings
 
 from flota.v1 import volume_copies_pb2 as flota_dot_v1_dot_volume__copies__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -7,7 +7,7 @@ from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
 from flota.v1 import volume_data_pb2 as flota_dot_v1_dot_volume__data__pb2
 from flota.v1 import volumes_pb2 as flota_dot_v1_dot_volumes__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

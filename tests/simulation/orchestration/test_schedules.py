@@ -396,8 +396,8 @@ async def test_a_clock_that_is_set_back_a_little_repeats_no_run():
         clock = LeadersClock(world)
         await world.add()
         # Each correction sets the clock from five past the hour back to five to.
-        for time, correct in (("01:05:00", clock.step), ("02:05:00", clock.fail_over)):
-            await world.until_time(time)
+        for moment, correct in (("01:05:00", clock.step), ("02:05:00", clock.fail_over)):
+            await world.until_time(moment)
             await correct(-600)
             await asyncio.sleep(2)
         await world.until_time("03:30:00")
@@ -479,9 +479,9 @@ async def test_swarm_cronjob_labels_are_honored_without_duplicate_runs(mode, tas
         await world.add(f"{mode} {NO_RESTART} {labels(schedule='0 0 3 * * *', replicas='2')}")
         itself = 'replicated { replicas: 0 } task { container { image: "a/swarm-cronjob:1" env: "TZ=Europe/Berlin" } }'
         await world.add(itself, "cronjob")
-        for time, scale in (("02:00:00", 2), ("02:00:20", 0)):
+        for moment, scale in (("02:00:00", 2), ("02:00:20", 0)):
             # Simulate swarm-cronjob's updates at the scheduled time and after the run.
-            await world.until_time(time)
+            await world.until_time(moment)
             replicas = f"replicated {{ replicas: {scale} }}" if "replicated" in mode else ""
             await world.edit(f"{replicas} task {{ force_update: {scale + 7} }}")
         await world.do(services.remove_service, "cronjob")
