@@ -8,13 +8,14 @@ PROTOS := $(wildcard proto/flota/v1/*.proto)
 JOBS ?= 6
 # Unit tests and simulations that run at a time. A third of their time is spent waiting.
 UNIT_JOBS ?= 3
-RUNNER = $(PYTHON) -m tests.runner --jobs $(JOBS) --unit-jobs $(UNIT_JOBS)
+JOB_OPTIONS = --jobs $(JOBS) --unit-jobs $(UNIT_JOBS)
+RUNNER = $(PYTHON) -m tests.runner $(JOB_OPTIONS)
 SEEDS ?= 2000
 
 # Without cached bytecode, every process of a test run compiles its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help python basics runtime setup packaging demo quick check test test-slow ci mutants durations lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test stock-test machine-test man screenshots clean
+.PHONY: help python basics runtime setup packaging demo quick check test test-latest test-slow ci mutants durations lint types bench soak storm storm-bugs fmt proto docs site deb repository deb-test vm-test stock-test machine-test man screenshots clean
 
 help:
 	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z-]+):.*## /  \1\t/p' $(MAKEFILE_LIST) | expand -t 16
@@ -63,12 +64,18 @@ packaging:
 
 ##@ More checks
 
+test-latest: basics ## `test` on Python 3.15, which must be installed
+	@tools/setup/uv.sh
+	@UV_PROJECT_ENVIRONMENT=build/latest .cache/uv/bin/uv sync --quiet --frozen --compile-bytecode --no-python-downloads --python 3.15
+	@build/latest/bin/python -m compileall -q flota proto manager worker overlay stacks >/dev/null
+	@build/latest/bin/python -m tests.runner $(JOB_OPTIONS) --suite $(if $(filter tests/%,$(TESTS)),all,core) $(TESTS)
+
 # The slow unit tests wait more, and no journey runs beside them.
 test-slow: UNIT_JOBS = 4
 test-slow: setup ## all tests that `test` leaves out
 	@$(RUNNER) --suite slow $(TESTS)
 
-ci: ## .ci/run: `test`, lint, types, site, `test-slow` and `stock-test`
+ci: ## .ci/run: `test`, `test-latest`, lint, types, site, `test-slow` and `stock-test`
 	@.ci/run
 
 mutants: python ## mutation testing: make mutants PKG=manager/raft,manager/store SEED=1 COUNT=100

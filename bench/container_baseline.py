@@ -23,6 +23,7 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
+from flota.base import linux_calls
 from flota.overlay.kernel import namespaces, netlink
 from flota.overlay.kernel.links import ONE_QUEUE, address_on, default_route, kind, link_up, new_link, veth
 from flota.worker.runtime import mounts
@@ -132,7 +133,7 @@ def connect(id: str, number: int, home: int) -> None:
 
 def remove(pattern: Pattern, one: Made) -> None:
     """Kill a container and remove everything it used."""
-    end = os.pidfd_open(one.monitor)
+    end = linux_calls.pidfd_open(one.monitor)
     with suppress(ProcessLookupError):
         os.kill(one.process, signal.SIGKILL)
     select.select([end], [], [])

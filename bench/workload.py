@@ -16,6 +16,7 @@ from typing import NamedTuple, Protocol, runtime_checkable
 
 from bench.comparison import usage
 from bench.processor import lab_seconds
+from flota.base import linux_calls
 from flota.lab import Lab
 
 IMAGE = "bench:1"
@@ -146,7 +147,7 @@ def removed(cluster: Cluster, name: str, others: set[int], left: list[int]) -> f
 
     `others` are the process IDs of containers that stay. `left` is the expected container count of each machine.
     """
-    ends = [os.pidfd_open(process) for process in programs() if process not in others]
+    ends = [linux_calls.pidfd_open(process) for process in programs() if process not in others]
     start = time.monotonic()
     cluster.remove(name)
     for end in ends:

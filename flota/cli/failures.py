@@ -8,7 +8,6 @@ interrupt. docs/reference/cli.md has the table. A bug in flota prints one line t
 from __future__ import annotations
 
 import os
-import signal
 import sys
 from collections.abc import Iterable, Sequence
 
@@ -124,13 +123,6 @@ def fail_with(failures: Iterable[str]) -> None:
 
 
 def require_linux(what: str) -> None:
-    """Raise CommandFailed unless this machine runs Linux, and this Python has its system calls."""
+    """Raise CommandFailed unless this machine runs Linux."""
     if sys.platform != "linux":
         raise CommandFailed(f"{what} needs Linux: run the command on a node, or on another Linux machine")
-    # A Python that was built against an old C library, such as conda-forge's, lacks these.
-    calls = (os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal")
-    if missing := [name for module, name in calls if not hasattr(module, name)]:
-        raise CommandFailed(
-            f"{what} needs {', '.join(missing)}, which {sys.executable} was built without: install flota with the "
-            "distribution's Python (uv tool install --python /usr/bin/python3)"
-        )

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
+from flota.base import linux_calls
 from flota.lab import cgroups, layout
 from flota.lab.errors import LabError
 from flota.lab.init import LAUNCHER, Boot
@@ -213,13 +214,13 @@ def kill(lab: str, names: Collection[str] | None = None) -> None:
         for pid, (_, name) in processes(lab).items():
             if names is None or name in names:
                 with suppress(ProcessLookupError):
-                    handles.append((name, os.pidfd_open(pid)))
+                    handles.append((name, linux_calls.pidfd_open(pid)))
                     # The PID may have been reused in the meantime.
                     if (current := _machine_of(pid)) is None or current[0] != lab:
                         os.close(handles.pop()[1])
         for _, handle in handles:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
+                linux_calls.pidfd_send_signal(handle, signal.SIGKILL)
         deadline = time.monotonic() + _LIMIT_SECONDS
         for name, handle in handles:
             # PID 1 exits only after all other processes in its namespace.

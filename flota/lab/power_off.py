@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 
+from flota.base import linux_calls
 from flota.base.processes import blocking_programs
 from flota.lab import machine
 
@@ -26,7 +27,7 @@ def main() -> int:
             return 1
         # Hand over the tasks, as flota-handover.service does on a real machine.
         blocking_programs.run([sys.executable, "-P", "-m", "flota.cli", "node", "handover"], timeout=_HANDOVER_TIMEOUT)
-        signal.pidfd_send_signal(first, signal.SIGTERM)
+        linux_calls.pidfd_send_signal(first, signal.SIGTERM)
     finally:
         os.close(first)
     return 0

@@ -22,6 +22,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from flota.base import linux_calls
 from flota.base.files.format_versions import release
 from flota.base.processes.own_memory import limit_heap, set_command_line
 from flota.model.enums import settle_enums
@@ -135,7 +136,7 @@ class Forked:
         self.returncode: int | None = None
         self.stdin: asyncio.StreamWriter | None = stdin
         self.stdout: asyncio.StreamReader | None = stdout
-        self._handle = os.pidfd_open(pid)
+        self._handle = linux_calls.pidfd_open(pid)
         self._ended = asyncio.Event()
         asyncio.get_running_loop().add_reader(self._handle, self._reap)
 

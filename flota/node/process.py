@@ -16,6 +16,7 @@ from typing import Protocol
 
 import structlog
 
+from flota.base import linux_calls
 from flota.base.background import cancel
 from flota.base.deadlines import HANG_SECONDS, STOP_EXTENSION
 from flota.base.processes import memory_budgets
@@ -224,7 +225,7 @@ async def until_predecessor_ended(name: str, path: Path) -> None:
     """Wait for a former daemon's child to exit, and kill it after both timeouts of `ChildProcess.end`."""
     pid, started = read_pid_file(path)
     try:
-        handle = os.pidfd_open(pid) if pid else -1
+        handle = linux_calls.pidfd_open(pid) if pid else -1
     except OSError:
         handle = -1
     if handle < 0:
@@ -234,7 +235,7 @@ async def until_predecessor_ended(name: str, path: Path) -> None:
             _log.info("waiting for an earlier daemon's child process to end", child=name, pid=pid)
             if not await asyncio.to_thread(_ended, handle, 2 * _TIMEOUT):
                 _log.warning("killing an earlier daemon's child process, which does not end", child=name, pid=pid)
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
+                linux_calls.pidfd_send_signal(handle, signal.SIGKILL)
                 await asyncio.to_thread(_ended, handle, _TIMEOUT)
     finally:
         os.close(handle)

@@ -3,8 +3,9 @@
 HAProxy prints a line for each request that is cancelled during a script. It ignores a write that fails.
 """
 
-import fcntl
 import os
+
+from flota.base import linux_calls
 
 _SIZE = 256 << 10
 
@@ -13,10 +14,10 @@ class ErrorOutput:
     """`file` shares its position with the process that gets it as stderr."""
 
     def __init__(self) -> None:
-        descriptor = os.memfd_create("haproxy-stderr", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = linux_calls.memfd_create("haproxy-stderr", sealable=True)
         self.file = os.fdopen(descriptor, "r+b", buffering=0)
         self.file.truncate(_SIZE)
-        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+        linux_calls.add_seals(descriptor, linux_calls.SEAL_GROW)
 
     def text(self) -> str:
         """Return what the process has printed since `make_room` last discarded it."""

@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from flota.base import linux_calls
 from flota.base.files.small_files import write_all
 from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel.nf_tables import MAX_CLOSING, closer
@@ -57,7 +58,7 @@ def _file() -> Path:
 
 
 def _copy() -> ctypes.CDLL:
-    descriptor = os.memfd_create(_NAME)
+    descriptor = linux_calls.memfd_create(_NAME)
     try:
         write_all(descriptor, _file().read_bytes())
         library = ctypes.CDLL(f"/proc/self/fd/{descriptor}")

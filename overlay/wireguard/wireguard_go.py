@@ -17,6 +17,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import closing, suppress
 
+from flota.base import linux_calls
 from flota.base.c_library import checked, libc
 from flota.base.files.descriptors import Closing
 
@@ -60,7 +61,7 @@ def cpu_mask(processors: int) -> str:
 
 def _sockets(pid: int) -> Iterator[socket.socket]:
     """Yield duplicates of another process's sockets."""
-    with Closing(os.pidfd_open(pid)) as process:
+    with Closing(linux_calls.pidfd_open(pid)) as process:
         for name in os.listdir(f"/proc/{pid}/fd"):
             # The descriptor may have been closed in the meantime.
             with suppress(FileNotFoundError):

@@ -28,6 +28,7 @@ from pkgutil import iter_modules
 from tempfile import TemporaryFile
 from typing import IO, Any, NoReturn
 
+from flota.base import linux_calls
 from flota.base.processes.own_memory import set_command_line
 from flota.lab import kernel
 from flota.lab.machine import environment
@@ -313,7 +314,7 @@ def _serve(requests: socket.socket) -> None:
                 continue
             with suppress(BrokenPipeError):
                 os.write(status, f"{pid:{_DIGITS}}".encode())
-            handle = os.pidfd_open(pid)
+            handle = linux_calls.pidfd_open(pid)
             running[handle] = pid, status
             events.register(handle, select.POLLIN)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import grpc
 
+from flota.base import linux_calls
 from flota.v1.control_pb2 import CreateConfigRequest
 from tests.storm import machine_faults, membership, workloads
 from tests.storm.record import Deploy, now
@@ -205,13 +206,13 @@ def suspended(storm, node):
                 if b"watchdog_program" in (process / "cmdline").read_bytes():
                     continue
                 if process != init and [(process / link).readlink() for link in ("ns/pid", "exe")] == identity:
-                    handles.append(os.pidfd_open(int(process.name)))
-                    signal.pidfd_send_signal(handles[-1], signal.SIGSTOP)
+                    handles.append(linux_calls.pidfd_open(int(process.name)))
+                    linux_calls.pidfd_send_signal(handles[-1], signal.SIGSTOP)
         yield
     finally:
         for handle in handles:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(handle, signal.SIGCONT)
+                linux_calls.pidfd_send_signal(handle, signal.SIGCONT)
             os.close(handle)
 
 

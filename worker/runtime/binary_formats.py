@@ -7,6 +7,7 @@ import errno
 import os
 from pathlib import Path
 
+from flota.base import linux_calls
 from flota.base.processes import blocking_programs
 
 _ENTRIES = Path("/proc/sys/fs/binfmt_misc")
@@ -38,7 +39,7 @@ def is_emulated(head: bytes) -> bool:
 
     A worker in a container cannot list the formats, so this executes a file that has only the header's first bytes.
     """
-    with os.fdopen(os.memfd_create("elf-header"), "wb", buffering=0) as file:
+    with os.fdopen(linux_calls.memfd_create("elf-header"), "wb", buffering=0) as file:
         file.write(head[:_ELF_IDENTITY])
         try:
             blocking_programs.run([f"/proc/{os.getpid()}/fd/{file.fileno()}"], timeout=_PROBE_TIMEOUT)

@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from flota.base import linux_calls
 from flota.base.background import cancel, to_the_end
 from flota.base.backoff import Backoff
 from flota.base.c_library import libc
@@ -170,7 +171,7 @@ class Command:
 
         The runtime reaps the command only after writing all output. Until then the container cannot exit.
         """
-        with suppress(ProcessLookupError), Closing(os.pidfd_open(self.pid)) as pidfd:
+        with suppress(ProcessLookupError), Closing(linux_calls.pidfd_open(self.pid)) as pidfd:
             if self._runs():
                 await programs.readable(pidfd)
         pipe.widen(_LAST_CHUNKS)
@@ -403,7 +404,7 @@ def _set_size(descriptor: int, size: Size) -> None:
 
 def _set_inner_size(runtime: int, size: Size) -> None:
     """Set the size of the terminal that the runtime made; the kernel notifies the programs in it. Raises OSError."""
-    with Closing(os.pidfd_open(runtime)) as process:
+    with Closing(linux_calls.pidfd_open(runtime)) as process:
         for name in os.listdir(f"/proc/{runtime}/fd"):
             if not os.readlink(f"/proc/{runtime}/fd/{name}").endswith("/ptmx"):
                 continue

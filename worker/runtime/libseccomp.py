@@ -8,6 +8,8 @@ import ctypes
 import os
 from typing import Any
 
+from flota.base import linux_calls
+
 _ALLOW, _ERRNO = 0x7FFF0000, 0x00050000  # SCMP_ACT_…
 _OPERATORS = {"SCMP_CMP_LT": 2, "SCMP_CMP_EQ": 4, "SCMP_CMP_GT": 6, "SCMP_CMP_MASKED_EQ": 7}
 _OPTIMIZE, _BINARY_TREE = 8, 2  # SCMP_FLTATR_CTL_OPTIMIZE
@@ -39,7 +41,7 @@ def compile_profile(profile: dict[str, Any]) -> bytes:
             for name in rule["names"]:
                 if (number := library.seccomp_syscall_resolve_name(name.encode())) != _UNKNOWN_CALL:
                     _check(library.seccomp_rule_add_array(context, action, number, len(comparisons), comparisons))
-        with open(os.memfd_create("seccomp"), "rb", buffering=0) as file:
+        with open(linux_calls.memfd_create("seccomp"), "rb", buffering=0) as file:
             _check(library.seccomp_export_bpf(context, file.fileno()))
             file.seek(0)
             return file.read()

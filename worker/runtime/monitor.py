@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from flota.base import linux_calls
 from flota.base.background import to_the_end
 from flota.base.files import small_files
 from flota.base.files.format_versions import json_text, read_json, to_dataclass
@@ -238,7 +239,7 @@ class Monitored:
         """Send a signal to the container's first process; nothing happens if it has ended."""
         if self._init >= 0:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._init, number)
+                linux_calls.pidfd_send_signal(self._init, number)
 
     def pidfd(self) -> int:
         """A pidfd of the container's first process for the caller to close; -1 if it has ended."""
@@ -291,7 +292,7 @@ def _open(pid: int, since: int) -> int:
     if not since:
         return -1
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = linux_calls.pidfd_open(pid)
     except ProcessLookupError:
         return -1
     if started(pid) != since:

@@ -7,7 +7,6 @@ Running them from a sealed copy in memory avoids that cost.
 """
 
 import errno
-import fcntl
 import json
 import os
 import re
@@ -19,6 +18,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from flota.base import linux_calls
 from flota.base.files import file_versions
 from flota.base.files.descriptors import Closing
 from flota.base.processes import other_processes
@@ -29,7 +29,7 @@ from flota.worker.runtime.exec import Command, Files, Size
 from flota.worker.runtime.machine import RuntimeUnavailable, hybrid_cgroups
 from flota.worker.runtime.processes import Completed
 
-_SEALS = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE
+_SEALS = linux_calls.SEAL_SEAL | linux_calls.SEAL_SHRINK | linux_calls.SEAL_GROW | linux_calls.SEAL_WRITE
 # The suffix of a start FIFO that has its byte, until the container's process has been continued.
 _WRITTEN = ".written"
 _HYBRID = (
@@ -279,10 +279,10 @@ def _kill(parent: int, pid_file: Path) -> None:
 
 
 def _sealed_copy(program: str) -> int:
-    with Closing(os.memfd_create(os.path.basename(program), os.MFD_ALLOW_SEALING | os.MFD_CLOEXEC)) as writable:
+    with Closing(linux_calls.memfd_create(os.path.basename(program), sealable=True)) as writable:
         with open(program, "rb") as source, os.fdopen(os.dup(writable), "wb") as target:
             shutil.copyfileobj(source, target)
         os.fchmod(writable, 0o755)
-        fcntl.fcntl(writable, fcntl.F_ADD_SEALS, _SEALS)
+        linux_calls.add_seals(writable, _SEALS)
         # The kernel does not execute a file that is open for writing, so open it again read-only.
         return os.open(f"/proc/self/fd/{writable}", os.O_RDONLY | os.O_CLOEXEC)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
+from flota.base import linux_calls
 from flota.base.background import to_the_end
 from flota.base.files.descriptors import Closing
 from flota.base.processes import programs
@@ -65,7 +66,7 @@ async def run(
     It has no memory `budget` by default, because containers and FUSE daemons would inherit that.
     Raises TimeoutError (the command is killed), OSError when it cannot be started.
     """
-    with Closing(os.memfd_create("output", os.MFD_CLOEXEC)) as output:
+    with Closing(linux_calls.memfd_create("output")) as output:
         async with programs.spawn(
             command,
             timeout=limit,

@@ -8,6 +8,7 @@ imported here.
 """
 
 import contextlib
+import ctypes
 import math
 import os
 import select
@@ -18,6 +19,9 @@ import time
 LEASE_FILE, THAW_FILE = "lease-until", "frozen-until"
 # Seconds between checks of the files.
 _POLL_INTERVAL = 0.1
+# Not every build of Python has this call (flota.base.linux_calls).
+_SYS_PIDFD_SEND_SIGNAL = 424
+_libc = ctypes.CDLL(None)
 
 
 def now() -> float:
@@ -59,8 +63,7 @@ def is_all_frozen(group: str) -> bool:
 
 
 def _kill(group: str, pidfd: int) -> None:
-    with contextlib.suppress(OSError):
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    _libc.syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, signal.SIGKILL, None, 0)
     # Kill the other processes too, because the container may share the node's PID namespace.
     for directory, _, _ in os.walk(group):
         with contextlib.suppress(OSError), open(f"{directory}/cgroup.procs") as file:

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from flota.base import linux_calls
 from flota.base.files.descriptors import Closing
 from flota.specs.passwords import hidden, hidden_in_text
 from flota.specs.rules.mounts import DRIVER_OPTIONS
@@ -93,7 +94,7 @@ def _escaped(field: str) -> str:
 
 @contextmanager
 def _in_memory(text: str) -> Iterator[int]:
-    with Closing(os.memfd_create("volume", os.MFD_CLOEXEC)) as descriptor:
+    with Closing(linux_calls.memfd_create("volume")) as descriptor:
         os.write(descriptor, text.encode())
         yield descriptor
 

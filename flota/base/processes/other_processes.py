@@ -1,15 +1,12 @@
 """Finds the children and the TCP connections of other processes. Linux only. All functions block."""
 
-import ctypes
 import os
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from functools import cache
 from pathlib import Path
 
-# The number is the same on all architectures. glibc has a wrapper only from 2.36 on.
-_SYS_PIDFD_GETFD = 438
+from flota.base import linux_calls
 
 
 def parent(pid: int) -> int:
@@ -40,7 +37,7 @@ def borrow_connections(pid: int, stack: ExitStack) -> Iterator[socket.socket]:
     this one may not trace it (pidfd_getfd(2)).
     """
     with suppress(OSError):
-        pidfd = os.pidfd_open(pid)
+        pidfd = linux_calls.pidfd_open(pid)
         stack.callback(os.close, pidfd)
         for name in os.listdir(f"/proc/{pid}/fd"):
             # The process may close a descriptor at any time.
@@ -56,17 +53,9 @@ def borrow_connections(pid: int, stack: ExitStack) -> Iterator[socket.socket]:
 
 def _duplicate(pidfd: int, descriptor: int) -> socket.socket:
     """Return a duplicate of another process's socket. Raises OSError."""
-    duplicate = _libc().syscall(_SYS_PIDFD_GETFD, pidfd, descriptor, 0)
-    if duplicate < 0:
-        raise OSError(ctypes.get_errno(), "pidfd_getfd failed")
+    duplicate = linux_calls.pidfd_getfd(pidfd, descriptor)
     try:
         return socket.socket(fileno=duplicate)
     except OSError:
         os.close(duplicate)
         raise
-
-
-@cache
-def _libc() -> "ctypes.CDLL":
-    """Loaded on first use, because a client on another system imports this module too."""
-    return ctypes.CDLL(None, use_errno=True)

@@ -18,6 +18,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
 from typing import IO, Any
 
+from flota.base import linux_calls
 from flota.base.background import cancel, to_the_end, wait_at_most
 from flota.base.files.descriptors import Closing
 from flota.base.processes import priority
@@ -62,7 +63,7 @@ async def _ready(descriptor: int, add: Callable[..., None], remove: Callable[[in
 async def exited(process: subprocess.Popen[bytes]) -> None:
     """Wait until a process has exited, without reaping it."""
     if process.returncode is None:
-        with Closing(os.pidfd_open(process.pid)) as descriptor:
+        with Closing(linux_calls.pidfd_open(process.pid)) as descriptor:
             await readable(descriptor)
 
 
@@ -244,7 +245,7 @@ async def run(
     own_group: bool = True,
 ) -> Result:
     """Run a program to completion. Raises OSError (also TooMuchOutput and TimeoutError). See Child for the options."""
-    with open(os.memfd_create("input"), "w+b") as source:  # noqa: ASYNC230 - a file in memory
+    with open(linux_calls.memfd_create("input"), "w+b") as source:  # noqa: ASYNC230 - a file in memory
         source.write(input)
         source.seek(0)
         async with spawn(

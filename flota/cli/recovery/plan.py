@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import BinaryIO
 
+from flota.base import linux_calls
 from flota.base.wall_time import age_of
 from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
@@ -143,7 +144,7 @@ async def _read_targets(
 
 
 async def _fetch(access: BackupRepository, backup: BackupSnapshot) -> tuple[bytes, Backup]:
-    with os.fdopen(os.memfd_create("swarm", os.MFD_CLOEXEC), "rb") as output:
+    with os.fdopen(linux_calls.memfd_create("swarm"), "rb") as output:
         await repository(access).fetch(backup.id, output.fileno())
         output.seek(0)
         file = output.read()

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from flota.base import linux_calls
 from flota.integrations.restic.outcome import MAX_REASON, Outcome, Report, outcome_of
 from flota.model.text_files import key_values
 from flota.v1.backups_pb2 import BackupRepository
@@ -102,7 +103,7 @@ def s3_environment(credentials: bytes) -> dict[str, str]:
 
 
 def memory_file(stack: ExitStack, content: bytes) -> str:
-    descriptor = os.memfd_create("restic", os.MFD_CLOEXEC)
+    descriptor = linux_calls.memfd_create("restic")
     stack.callback(os.close, descriptor)
     os.fchmod(descriptor, 0o600)
     os.write(descriptor, content)

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from flota.base import linux_calls
 from flota.base.files.disk_reserve import beyond_reserve, while_space_remains
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError, parse_url, repository_path, restic_settings
@@ -286,7 +287,7 @@ class Repository:
 
     async def read(self, *arguments: str) -> bytes:
         """The whole output of a command that needs no lock."""
-        with os.fdopen(os.memfd_create("restic-output", os.MFD_CLOEXEC), "rb") as output:
+        with os.fdopen(linux_calls.memfd_create("restic-output"), "rb") as output:
             await self.run(["--no-lock", "--quiet", *arguments], OPEN_TIMEOUT, stdout=output.fileno())
             output.seek(0)
             return output.read()

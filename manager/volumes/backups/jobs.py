@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 
 import structlog
 
+from flota.base import linux_calls
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
@@ -305,7 +306,7 @@ class BackupJobs:
             snapshot.former_origins.extend(cluster.recovery.former_origins)
         snapshot.node = own.description.hostname if own is not None else ""
         # Buffer the whole file first, because restic would store a broken pipe's data as a complete file.
-        with os.fdopen(os.memfd_create("swarm", os.MFD_CLOEXEC), "wb") as file:
+        with os.fdopen(linux_calls.memfd_create("swarm"), "wb") as file:
             async for message in self._swarm_file():
                 snapshot.size_bytes += file.write(message.data)
             file.seek(0)

@@ -14,6 +14,7 @@ from random import Random
 
 import pytest
 
+from flota.base import linux_calls
 from flota.cli.recovery.backup_selection import choose_sources
 from flota.cli.recovery.target_contents import catalog_of, read_contents, repository
 from flota.integrations.restic import program
@@ -59,7 +60,7 @@ class Calls:
 
 async def save_file(into, content, scheduled_by="", **fields):
     snapshot = BackupSnapshot(cluster_id="ours", **fields)
-    with os.fdopen(os.memfd_create("content"), "w+b") as file:
+    with os.fdopen(linux_calls.memfd_create("content"), "w+b") as file:
         file.write(content)
         file.seek(0)
         await into.save(file.fileno(), snapshot, scheduled_by)
@@ -134,7 +135,7 @@ class Run:
         if problem := recovery.volumes[0].problem:
             raise ResticError(problem)
         await repository(access, "db").restore(recovery.volumes[0].snapshot_id, self.scratch, sparse=False)
-        with os.fdopen(os.memfd_create("fetched"), "w+b") as file:
+        with os.fdopen(linux_calls.memfd_create("fetched"), "w+b") as file:
             await repository(access).fetch(swarm.id, file.fileno())
             await repository(access, images=True).fetch(swarm.images[0].snapshot_id, file.fileno())
             file.seek(0)

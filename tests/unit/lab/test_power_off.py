@@ -7,6 +7,6 @@ def test_power_off_is_refused_unless_pid_1_belongs_to_a_lab(monkeypatch, capsys)
     done = []
     monkeypatch.setattr(power_off.machine, "processes", lambda: {4711: ("lab", "w1")})
     monkeypatch.setattr(power_off.blocking_programs, "run", lambda *args, **kwargs: done.append(args))
-    monkeypatch.setattr(power_off.signal, "pidfd_send_signal", lambda *args: done.append(args))
+    monkeypatch.setattr(power_off.linux_calls, "pidfd_send_signal", lambda *args: done.append(args))
     assert (power_off.main(), done) == (1, [])
     assert "not a node of a lab" in capsys.readouterr().err

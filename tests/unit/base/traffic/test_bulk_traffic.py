@@ -6,6 +6,7 @@ import subprocess
 import threading
 from contextlib import ExitStack, suppress
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -141,6 +142,6 @@ def test_the_connections_of_a_programs_child_yield(upload, monkeypatch, round_tr
 def test_a_program_is_left_as_it_is_if_the_kernel_refuses_its_sockets(upload, monkeypatch):
     traffic, connections = upload
     monkeypatch.setattr(program_traffic, "measure", lambda _: busy(1.0))
-    monkeypatch.setattr(other_processes, "_libc", lambda: SimpleNamespace(syscall=lambda *_: -1))
+    monkeypatch.setattr(other_processes.linux_calls, "pidfd_getfd", Mock(side_effect=PermissionError))
     assert traffic.poll() == 0
     assert list(map(limit_of, connections)) == [-1, -1]

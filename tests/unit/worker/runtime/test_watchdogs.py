@@ -14,6 +14,7 @@ from unittest.mock import Mock, mock_open
 
 import pytest
 
+from flota.base import linux_calls
 from flota.worker.runtime import processes, watchdog_program
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.watchdog_program import LEASE_FILE, THAW_FILE, is_all_frozen, set_frozen, write_deadline
@@ -50,7 +51,7 @@ class Kernel:
             "os": self.os,
             "open": self.open,
             "select": SimpleNamespace(poll=lambda: self, POLLIN=1),
-            "signal": SimpleNamespace(pidfd_send_signal=self.kill, SIGKILL=signal.SIGKILL),
+            "_libc": SimpleNamespace(syscall=lambda call, pidfd, number, *_: self.kill(pidfd, number)),
             "sys": SimpleNamespace(argv=["watchdog", str(bundle), str(group), "7"], stdin=self.stdin),
         }.items():
             patch.setattr(watchdog_program, name, replacement, raising=False)
@@ -125,7 +126,7 @@ class Node:
     def pidfd_of(self, container_id):
         if self.process.returncode is not None:
             return -1
-        self.pidfds.append(os.pidfd_open(self.process.pid))
+        self.pidfds.append(linux_calls.pidfd_open(self.process.pid))
         return self.pidfds[-1]
 
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from flota.base import linux_calls
 from flota.integrations.restic import program
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.snapshots import choose
@@ -80,7 +81,7 @@ class Leader:
 @pytest.fixture
 def restic(monkeypatch):
     async def save_stream(repository, chunks, snapshot):
-        with os.fdopen(os.memfd_create("image"), "wb") as file:
+        with os.fdopen(linux_calls.memfd_create("image"), "wb") as file:
             file.writelines([chunk async for chunk in chunks])
             file.seek(0)
             await repository.save(file.fileno(), snapshot, "")
