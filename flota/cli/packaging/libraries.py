@@ -28,7 +28,7 @@ _OLDEST_GLIBC, _NEWEST_GLIBC = 17, 34
 _TIMEOUT = 1800.0
 _UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".c", ".h")
 # Programs, zstandard's backend for PyPy, and cryptography's for free-threaded Python. The last two would add 75 MB.
-_UNUSED_PREFIXES = ("bin/", "zstandard/_cffi.", "cryptography/hazmat/bindings/_rust.abi3t.")
+_UNUSED_PREFIXES = ("bin/", "zstandard/_cffi.", "cryptography/hazmat/bindings/_rust.abi3t")
 # Bookkeeping files that the installer writes.
 _INSTALLER_FILES = ("INSTALLER", "RECORD", "REQUESTED", "direct_url.json", "uv_cache.json")
 

@@ -33,6 +33,8 @@ def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         with zipfile.ZipFile(path := folder / f"tiny-1-{tag}.whl", "w") as wheel:
             wheel.writestr("tiny/__init__.py", "")
             wheel.writestr(f"tiny/fast.cpython-{python}-{processor}-linux-gnu.so", tag)
+            for abi in ("abi3", f"abi3t-{processor}-linux-gnu"):
+                wheel.writestr(f"cryptography/hazmat/bindings/_rust.{abi}.so", "")
             wheel.writestr("tiny-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: tiny\nVersion: 1\n")
             wheel.writestr("tiny-1.dist-info/WHEEL", f"Wheel-Version: 1.0\nRoot-Is-Purelib: false\nTag: {tag}\n")
             wheel.writestr("tiny-1.dist-info/RECORD", "")
@@ -73,7 +75,8 @@ def test_a_package_for_another_architecture_is_complete_and_reproducible(index: 
     assert (describe(made).version, describe(made).architecture) == ("1.2+3", "arm64")
     found, site = members(made), "usr/lib/flota/package/lib/site-packages"
     assert [name.rpartition("cpython-")[2] for name in found if name.endswith(".so")] == [
-        f"{python}-aarch64-linux-gnu.so" for python in PYTHONS
+        f"{site}/cryptography/hazmat/bindings/_rust.abi3.so",
+        *(f"{python}-aarch64-linux-gnu.so" for python in PYTHONS),
     ]
     for name in (
         *(
