@@ -74,10 +74,10 @@ for library in libfiu.so.1.1 fiu/fiu_run_preload.so fiu/fiu_posix_preload.so; do
   fetch_program libfiu0 "/usr/lib/$library" "fiu/${library##*/}"
 done
 
-# An OpenID provider, in a separate virtual environment.
+# An OpenID provider, in a separate virtual environment. Its zxcvbn-rs-py has no wheel for Python 3.15.
 if [ ! -x .cache/canaille/bin/canaille ]; then
   say "fetching Canaille, for tests"
-  { tools/setup/uv.sh && .cache/uv/bin/uv venv --quiet --clear --no-python-downloads .cache/canaille \
+  { tools/setup/uv.sh && .cache/uv/bin/uv venv --quiet --clear --python /usr/bin/python3 .cache/canaille \
     && .cache/uv/bin/uv pip install --quiet --python .cache/canaille 'canaille[front,oidc]==0.3.6' 'authlib==1.10.*'; } \
     >/dev/null 2>&1 || say "canaille is unavailable"
 fi
