@@ -61,3 +61,14 @@ def socket_path(host: str) -> str:
         f"invalid host {host!r}: unix:///path of a daemon's socket, tcp://manager or ssh://manager is needed "
         "(-H, FLOTA_HOST)"
     )
+
+
+def split_address(text: str) -> tuple[str, str | None]:
+    """Host and port of HOST, HOST:PORT, [IPV6], [IPV6]:PORT or IPV6."""
+    if text.startswith("["):
+        host, _, rest = text[1:].partition("]")
+        return host, rest[1:] if rest.startswith(":") else None
+    if text.count(":") > 1:
+        return text, None
+    host, colon, port = text.partition(":")
+    return host, port if colon else None

@@ -8,7 +8,6 @@ import click
 
 from flota.cli.completion import one_of
 from flota.cli.failures import BadFlag
-from flota.cli.output.screen import echo
 from flota.specs.settings.row import Setting
 lazy from flota.cli.arguments.filters import Filters
 lazy from flota.specs.errors import BadValue
@@ -160,11 +159,3 @@ label_option = click.option(
 )
 # --force for commands that ask before they remove.
 force_option = click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
-
-
-def confirmed(warning: str, force: bool) -> bool:
-    """Whether the user agrees; asks unless --force was given."""
-    if force:
-        return True
-    echo(f"WARNING! {warning}", err=True)
-    return click.confirm("Are you sure you want to continue?", err=True)

@@ -2,8 +2,7 @@
 
 import contextlib
 import os
-import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -11,17 +10,18 @@ import click
 
 from flota.base.files.durable_files import sync_directory
 from flota.cli import completion
-from flota.cli.arguments.content import read_line
 from flota.cli.arguments.destinations import check_replaceable
 from flota.cli.arguments.options import all_of, result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.output.screen import echo
+from flota.cli.questions import read_unlock_key
 from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import checked_address
 from flota.cli.volumes import backups
 from flota.model.command_lines import shell_words
 lazy from flota.cli.output.objects import print_object, print_objects
+lazy from flota.cli.recovery.restore_requests import restore_requests
 lazy from flota.rpc.backups import Backup, read_backup
 lazy from flota.rpc.errors import FlotaError
 lazy from flota.specs.syntax.units import format_size
@@ -29,7 +29,6 @@ lazy from flota.v1.backups_pb2 import BackupLocation, BackUpRequest
 lazy from flota.v1.control_pb2 import CreateBackupRequest
 lazy from flota.v1.local_pb2 import RestoreRequest
 
-_PART = 1 << 20
 _LAZY = {
     "target": Lazy("flota.cli.commands.backup_target", "target", "Manage backup destinations"),
     "ls": Lazy("flota.cli.commands.backup_remote", "ls", "List the swarm's backups at a target"),
@@ -229,19 +228,3 @@ def _words(made: Backup) -> str:
     objects = made.header.objects
     counts = ", ".join(f"{objects[word]} {word}{'s' * (objects[word] != 1)}" for word in ("node", "service", "task"))
     return f"{counts}, {format_size(made.size)}{', encrypted' if made.encrypted else ''}"
-
-
-def read_unlock_key(file: BinaryIO | None) -> str:
-    """Read the unlock key from the file, or else from standard input or a prompt."""
-    if file is not None:
-        return read_line(file)
-    if not sys.stdin.isatty():
-        return read_line(sys.stdin.buffer)
-    return str(click.prompt("Please enter the unlock key the swarm had then", hide_input=True, err=True)).strip()
-
-
-async def restore_requests(options: RestoreRequest.Options, file: BinaryIO) -> AsyncIterator[RestoreRequest]:
-    """Yield the request stream for Local.Restore."""
-    yield RestoreRequest(options=options)
-    while data := file.read(_PART):
-        yield RestoreRequest(data=data)

@@ -9,12 +9,13 @@ import click
 
 from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.filters import Filters
-from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option, row_filter_option
+from flota.cli.arguments.options import force_option, format_option, quiet_option, row_filter_option
 from flota.cli.commands.backup import replacing
 from flota.cli.commands.backup_target import server_keys_option
 from flota.cli.failures import BadFlag, CommandFailed, require_linux
 from flota.cli.groups import Command
 from flota.cli.output.tables import Column, print_rows
+from flota.cli.questions import confirmed
 from flota.cli.session import Session, with_session
 from flota.cli.volumes import backups
 from flota.client.lines import multiline

@@ -3,11 +3,12 @@
 import click
 
 from flota.cli.arguments.filters import Filters
-from flota.cli.arguments.options import confirmed, filter_option, force_option
+from flota.cli.arguments.options import filter_option, force_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
+from flota.cli.questions import confirmed
 from flota.cli.session import Session, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup

@@ -9,7 +9,6 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import (
-    confirmed,
     filter_option,
     format_option,
     inspect_format_option,
@@ -21,6 +20,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each, uses_of
 from flota.cli.output.tables import Column, print_rows
+from flota.cli.questions import confirmed
 from flota.cli.session import Session, reads, with_session
 from flota.client import lookup
 from flota.client.errors import ClientError, Missing

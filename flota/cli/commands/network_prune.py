@@ -5,9 +5,10 @@ lazy import grpc
 
 from flota.base.wall_time import wall_time
 from flota.cli.arguments.filters import Filters
-from flota.cli.arguments.options import confirmed, filter_option, force_option
+from flota.cli.arguments.options import filter_option, force_option
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
+from flota.cli.questions import confirmed
 from flota.cli.session import Session, with_session
 from flota.client.formatting import natural
 from flota.client.session import failure_of

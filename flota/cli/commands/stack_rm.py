@@ -5,10 +5,11 @@ import sys
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.options import confirmed, wait_limit_option
+from flota.cli.arguments.options import wait_limit_option
 from flota.cli.failures import BadFlag, fail_with
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
+from flota.cli.questions import confirmed
 from flota.cli.session import Session, with_session
 from flota.client.names import suggestion_from
 from flota.model.command_lines import shell_words

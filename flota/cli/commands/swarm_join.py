@@ -9,8 +9,9 @@ from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
+from flota.cli.provisioning import TESTED_BY_CALLER
 from flota.cli.session import Session, with_session
-from flota.cli.swarm.options import TESTED_BY_CALLER, address_options, checked_address
+from flota.cli.swarm.options import address_options, checked_address
 lazy from flota.cli.arguments.content import read_content
 lazy from flota.cli.doctor.network_checks import warn_of_closed_paths
 lazy from flota.cli.output.objects import print_object

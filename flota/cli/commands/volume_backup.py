@@ -10,7 +10,6 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import (
-    confirmed,
     data_format_option,
     filter_option,
     force_option,
@@ -21,7 +20,9 @@ from flota.cli.arguments.options import (
 )
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command, Group
+from flota.cli.output.backups import described
 from flota.cli.output.screen import echo
+from flota.cli.questions import confirmed
 from flota.cli.session import Session, with_session
 from flota.cli.volumes import backups
 from flota.cli.volumes.options import node_option
@@ -219,7 +220,7 @@ async def restore(
     )
     answer = await session.backups.RestoreVolume(request)
     for restored, snapshot in ((request.name, answer.snapshot), *sorted(answer.others.items())):
-        echo(f"Volume {restored} restored on {answer.hostname} from backup {backups.described(snapshot)}.")
+        echo(f"Volume {restored} restored on {answer.hostname} from backup {described(snapshot)}.")
         if snapshot.test_state == snapshot.TEST_STATE_FAILED:
             echo(f"flota: warning: backup {snapshot.id[:8]} has failed its restore test", err=True)
     if left := [other for other in answer.snapshot.other_volumes if other not in answer.others]:
@@ -271,7 +272,7 @@ async def verify(session: Session, volume: str, target: str, node: str, command:
     """
     location = await _location(session, target, volume, node)
     answer = await session.backups.VerifyBackup(VerifyRequest(location=location, command=command))
-    backups.print_test(answer, f"backup {backups.described(answer.snapshot)}", form)
+    backups.print_test(answer, f"backup {described(answer.snapshot)}", form)
 
 
 @click.command(cls=Command, examples=["flota volume verify dbdata", "flota volume verify --node w2 dbdata"])

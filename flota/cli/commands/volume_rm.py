@@ -5,12 +5,13 @@ lazy import grpc
 
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
-from flota.cli.arguments.options import confirmed, filter_option, force_option
+from flota.cli.arguments.options import filter_option, force_option
 from flota.cli.batch import remove_each
 from flota.cli.failures import BadFlag, fail_with
 from flota.cli.groups import Command
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
+from flota.cli.questions import confirmed
 from flota.cli.session import Session, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup

@@ -5,10 +5,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.cli.output.backups import described
 from flota.cli.recovery.backup_selection import choose_sources, do_without_lost_targets, full_name
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.inventory import State, lost_volumes
-from flota.cli.volumes.backups import described
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.restore_results import state_of
 from flota.v1.backups_pb2 import BackupSnapshot

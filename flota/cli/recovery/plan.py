@@ -9,10 +9,11 @@ from typing import BinaryIO
 
 from flota.base import linux_calls
 from flota.base.wall_time import age_of
-from flota.cli.commands.backup import read_unlock_key
 from flota.cli.failures import CommandFailed
+from flota.cli.output.backups import described
 from flota.cli.output.screen import echo
 from flota.cli.output.tables import Column, print_rows
+from flota.cli.questions import read_unlock_key
 from flota.cli.recovery.backup_selection import full_name, unrestored_storage
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.evidence import failed_tests, plan_recovery
@@ -27,7 +28,6 @@ from flota.cli.recovery.target_contents import (
     read_volumes,
     repository,
 )
-from flota.cli.volumes.backups import described
 from flota.client.formatting import seconds_of, since
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.snapshots import choose, in_order, unreadable_text

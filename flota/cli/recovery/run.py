@@ -10,16 +10,16 @@ from typing import BinaryIO
 from google.protobuf.empty_pb2 import Empty
 
 from flota.base.wall_time import age_of, wall_time
-from flota.cli.arguments.options import confirmed
-from flota.cli.commands.backup import restore_requests
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.output.screen import echo
+from flota.cli.questions import confirmed
 from flota.cli.recovery import decisions, steps
 from flota.cli.recovery.backup_selection import full_name, untested
 from flota.cli.recovery.catalog import Catalog
 from flota.cli.recovery.evidence import missed_backups
 from flota.cli.recovery.outcome import Outcome
 from flota.cli.recovery.plan import STOP_OLD_SWARM, make_plan, obstacles, print_plan, signs_of_life
+from flota.cli.recovery.restore_requests import restore_requests
 from flota.cli.recovery.target_contents import Contents, catalog_of, read_contents, read_targets
 from flota.client.formatting import seconds_of, since
 from flota.client.session import Session

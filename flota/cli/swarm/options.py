@@ -8,12 +8,11 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import all_of, refused_option, setting_option
 from flota.cli.failures import BadFlag
+from flota.client.addresses import split_address
 from flota.client.lines import multiline
 from flota.specs.settings.swarm import SWARM_SETTINGS
 
 DEFAULT_PORT = 2377
-# `node add` sets it for `swarm join`, because it tests all nodes itself. An earlier release would refuse a flag.
-TESTED_BY_CALLER = "_FLOTA_JOIN_TESTED_BY_CALLER"
 
 
 def address_options[F: Callable[..., Any]](function: F) -> F:
@@ -80,14 +79,3 @@ def checked_address(flag: str, text: str | None, add_port: bool = False) -> str:
     if not host or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
         raise BadFlag(f"invalid {flag} {text!r}: ADDRESS[:PORT] is needed, such as 192.168.1.10 or 192.168.1.10:2377")
     return text
-
-
-def split_address(text: str) -> tuple[str, str | None]:
-    """Host and port of HOST, HOST:PORT, [IPV6], [IPV6]:PORT or IPV6."""
-    if text.startswith("["):
-        host, _, rest = text[1:].partition("]")
-        return host, rest[1:] if rest.startswith(":") else None
-    if text.count(":") > 1:
-        return text, None
-    host, colon, port = text.partition(":")
-    return host, port if colon else None

@@ -8,6 +8,7 @@ lazy from google.protobuf.empty_pb2 import Empty
 
 from flota.cli import completion
 from flota.cli.failures import CommandFailed
+from flota.cli.output.backups import backup_row, described
 from flota.cli.output.screen import echo
 from flota.cli.output.sizes import listed_size
 from flota.cli.output.tables import Column, print_rows
@@ -22,7 +23,6 @@ lazy from flota.specs.volumes.backup_status import remark, state, time_taken
 lazy from flota.v1.backups_pb2 import (
     BackupLocation,
     BackUpRequest,
-    BackupSnapshot,
     ListBackupFilesRequest,
     ListBackupsResponse,
     RemoveBackupsRequest,
@@ -46,34 +46,11 @@ command_option = click.option(
 )
 SNAPSHOT_FILTERS = ("id", "node", "kind")
 STATUS_FILTERS = ("volume", "target", "node", "state")
-_SHORT_ID = 8
 _FILE = ("Type", "Size", "Modified", "Path")
 _SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")
 # After a restore in place, the volumes are backed up again. The command waits up to _BACKUP_TIMEOUT seconds for that.
 _BACKUP_TIMEOUT, _POLL_INTERVAL = 60.0, 0.5
 _STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State", "Verified")
-
-
-def _row(snapshot: BackupSnapshot) -> dict[str, str]:
-
-    return {
-        "ID": snapshot.id[:_SHORT_ID],
-        "Created": f"{snapshot.time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
-        "Size": listed_size(snapshot.size_bytes),
-        "Node": snapshot.node,
-        "Kind": "scheduled" if snapshot.scheduled else "manual",
-        "Origin": snapshot.origin.partition(".")[0],
-        "Swarm": snapshot.cluster_id,
-        "Set": snapshot.set_id,
-        "Test": {snapshot.TEST_STATE_PASSED: "passed", snapshot.TEST_STATE_FAILED: "failed"}.get(
-            snapshot.test_state, ""
-        ),
-    }
-
-
-def described(snapshot: BackupSnapshot) -> str:
-    """Describe a backup by its ID, time and size."""
-    return "{ID} ({Created}, {Size})".format_map(_row(snapshot))
 
 
 def last_verified(test: RestoreTest) -> str:
@@ -99,7 +76,7 @@ async def create(session: Session, request: BackUpRequest, form: str | None) -> 
     """Create a backup and print it. Raises CommandFailed if a follow-up step has failed."""
     made, volume = await session.backups.BackUp(request), request.location.volume
     if form:
-        print_object(_row(made.snapshot) | {"Target": made.target}, form)
+        print_object(backup_row(made.snapshot) | {"Target": made.target}, form)
     else:
         what = f"volume {volume}" if volume else "the swarm"
         echo(f"Backup {described(made.snapshot)} of {what} written to {made.target}.")
@@ -143,7 +120,7 @@ async def remove(session: Session, location: BackupLocation, ids: Sequence[str])
 
 def print_snapshots(listing: ListBackupsResponse, form: str | None, quiet: bool, filters: Filters) -> None:
     """One row for each backup."""
-    rows = list(filters.rows(map(_row, listing.snapshots)))
+    rows = list(filters.rows(map(backup_row, listing.snapshots)))
     fields = (*_SNAPSHOT, "Test") if any(row["Test"] for row in rows) else _SNAPSHOT
     columns = [Column(field, field.upper()) for field in fields]
     print_rows(columns, rows, form, quiet, {"Swarm": "SWARM", "Set": "SET", "Test": "TEST"})
