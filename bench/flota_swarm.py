@@ -12,7 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, MANAGERS, Running
 from flota.lab import Lab, busybox
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,
     CreateServiceRequest,

@@ -18,12 +18,12 @@ from flota.base.logging import configure
 from flota.base.processes import child, memory_budgets, priority
 from flota.base.processes.own_memory import disable_core_dumps, shorten_garbage_collection
 from flota.base.processes.unused_memory import collect_cycles, give_back_memory
-from flota.manager.hang_timer import end_process_on_hang
+from flota.manager.clocks.hang_timer import end_process_on_hang
 from flota.manager.process import Manager
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
-from flota.model.enums import settle_enums
 from flota.rpc.errors import FlotaError
 from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
+from flota.specs.enums import settle_enums
 from flota.v1.process_pb2 import ManagerConfig
 
 # The nice value. A busy manager leaves a quarter of a shared core to the worker, which sends the node's heartbeats.

@@ -8,8 +8,8 @@ from collections.abc import Container
 from functools import lru_cache
 from pathlib import Path
 
-from flota.model.networks.mac_addresses import four_bytes, mac_text
 from flota.overlay.errors import BadAddress
+from flota.specs.networks.mac_addresses import four_bytes, mac_text
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 

@@ -24,12 +24,6 @@ import structlog
 
 from flota.base.background import cancel, essential, lasting
 from flota.base.message_cache import MessageCache
-from flota.model.networks import node_ports
-from flota.model.networks.listening_ports import (
-    UDP,
-    exposed_ports,
-)
-from flota.model.networks.node_reach import is_lookalike
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.node_state import DesiredState
@@ -65,6 +59,12 @@ from flota.overlay.tasks.reachable_ports import is_reachable_by_ipv6
 from flota.overlay.tasks.segments import Segments
 from flota.overlay.wan.tunnels import Wan
 from flota.overlay.wireguard.encryption import Encryption
+from flota.specs.networks import node_ports
+from flota.specs.networks.listening_ports import (
+    UDP,
+    exposed_ports,
+)
+from flota.specs.networks.node_reach import is_lookalike
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import BypassedPorts, FirewallExemptions, NodeListener, Task
 from flota.v1.objects_pb2 import Network as NetworkObject

@@ -17,7 +17,6 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
-from flota.model.host_lines import name_node
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.dns.resolver import links_of
@@ -39,6 +38,7 @@ from flota.overlay.tasks.container_config import Sandbox, host_sandbox, is_on_ho
 from flota.overlay.tasks.interfaces import InterfacePlan
 from flota.overlay.tasks.segments import Segments
 from flota.overlay.wireguard.encryption import Encryption
+from flota.specs.containers.host_lines import name_node
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NetworkAttachment
 

@@ -7,9 +7,9 @@ them off the networks on which other services reach them.
 import copy
 from collections.abc import Mapping
 
-from flota.model.command_lines import shell_words
-from flota.model.networks.network_options import HOST
 from flota.specs.findings import Finding, Severity
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.networks.network_options import HOST
 from flota.stacks.model import Stack
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from flota.model.platforms import architecture_of, normal_architecture, platform_fits
 from flota.specs.constraints import placement_selects
 from flota.specs.dockerfile.stages import context_name
+from flota.specs.images.platforms import architecture_of, normal_architecture, platform_fits
 from flota.specs.services.task_images import images_on
 from flota.stacks.build_order import prerequisites, providers
 from flota.stacks.model import Stack

@@ -6,7 +6,7 @@ The leader executes them (manager/controllers/stacks/). For a large stack, the c
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from flota.model.error_reasons import Reason
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.rollout.slots import GOALS, Goal
 from flota.specs.versions import full_name
 from flota.stacks.fingerprint import LABEL, fingerprint

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 from google.protobuf.json_format import MessageToDict, ParseDict
 
+from flota.specs.access.ownership import TAKEN_OVER
 from flota.specs.defaults import mode_of, with_defaults
-from flota.specs.ownership import TAKEN_OVER
 from flota.specs.services.task_images import variants_of
 from flota.stacks.translation.names import IMAGE
 from flota.stacks.unnamed import has_commands

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.model.image_references import ImageReference
+from flota.specs.images.image_references import ImageReference
 from flota.specs.services.hooks import HOOKS
 from flota.specs.versions import current, family, full_name
 from flota.stacks.compose.files import without_files

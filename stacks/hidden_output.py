@@ -10,9 +10,9 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from flota.model.message_parts import PartFinder
-from flota.specs.ownership import STACK
-from flota.specs.passwords import MASK
+from flota.specs.access.ownership import STACK
+from flota.specs.access.passwords import MASK
+from flota.specs.message_parts import PartFinder
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.local_pb2 import ListLocalTasksResponse

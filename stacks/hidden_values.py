@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
-from flota.model.message_parts import PartFinder
-from flota.model.stack_names import allows
-from flota.specs.ownership import STACK
-from flota.specs.passwords import MASK
+from flota.specs.access.ownership import STACK
+from flota.specs.access.passwords import MASK
+from flota.specs.message_parts import PartFinder
 from flota.specs.rules.routes import route_key
 from flota.specs.services.command_lines import HIDDEN
+from flota.specs.stacks.stack_names import allows
 from flota.stacks.records import from_config, pack, unpack
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.following_pb2 import FollowedStack

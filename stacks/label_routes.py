@@ -4,9 +4,9 @@ import copy
 import re
 from collections.abc import Collection, Mapping
 
-from flota.model.networks.network_options import PREDEFINED
-from flota.model.routes.reverse_proxy import AUTH_ONLY, place_of
 from flota.specs.findings import Finding, Severity
+from flota.specs.networks.network_options import PREDEFINED
+from flota.specs.routing.reverse_proxy import AUTH_ONLY, place_of
 from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import traefik_labels
 from flota.stacks.model import Stack

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from flota.model.image_references import ImageReference
+from flota.specs.images.image_references import ImageReference
 from flota.specs.limits import MAX_SPEC_BYTES, spec_too_large
 from flota.specs.services.secret_variables import secrets_in
 from flota.stacks.compose.loading import Project

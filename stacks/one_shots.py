@@ -10,8 +10,8 @@ from collections.abc import Collection
 from flota.specs.defaults import mode_of
 from flota.specs.errors import SpecError
 from flota.specs.rules.service import check_service
-from flota.specs.schedules import asks_for_runs
 from flota.specs.services.replicas import max_replicas
+from flota.specs.services.schedules import asks_for_runs
 from flota.specs.services.service_tasks import JOB_MODES, has_job_mode
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Dependency, HealthConfig, RestartPolicy

@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from posixpath import normpath
 from typing import NamedTuple
 
-from flota.model.command_lines import shell_words
-from flota.model.volumes.volume_labels import DATA_FOLDER
-from flota.specs.image_ownership import files_repository
+from flota.specs.images.image_ownership import files_repository
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.v1.following_pb2 import DeployedStorage
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec

@@ -12,12 +12,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
 
-from flota.model.networks.port_ranges import first_ports
-from flota.model.routes.reverse_proxy import PURPOSE
+from flota.specs.access.ownership import SHARED, TAKEN_OVER
 from flota.specs.defaults import with_defaults
-from flota.specs.ownership import SHARED, TAKEN_OVER
-from flota.specs.schedules import asks_for_runs
+from flota.specs.networks.port_ranges import first_ports
+from flota.specs.routing.reverse_proxy import PURPOSE
 from flota.specs.services.replicas import max_replicas
+from flota.specs.services.schedules import asks_for_runs
 from flota.specs.services.service_tasks import becomes_job, comparable, has_job_mode, is_another
 from flota.specs.versions import (
     KINDS,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import BinaryIO, Protocol
 
 from flota.base.files import path_checks
-from flota.specs.image_ownership import files_repository
+from flota.specs.images.image_ownership import files_repository
 
 # The size limits for a git commit's files, and for each shipped file or folder.
 MAX_BYTES, MAX_FILES = 1 << 30, 200_000

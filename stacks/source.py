@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
-from flota.specs import passwords
+from flota.specs.access import passwords
 from flota.stacks.compose.interpolation import variables_in
 from flota.stacks.compose.loading import PROJECT_NAME, Project, Source, documents_of
 from flota.stacks.compose.reading import parse_all, read_document

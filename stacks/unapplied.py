@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from flota.model.command_lines import shell_words
-from flota.model.networks.network_options import is_encrypted
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.networks.network_options import is_encrypted
 from flota.stacks.model import Stack, StackState
 from flota.stacks.records import unpack
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec

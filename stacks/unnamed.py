@@ -8,11 +8,11 @@ import copy
 from collections.abc import Iterator, MutableMapping, Set
 from posixpath import normpath
 
+from flota.specs.access.ownership import SHARED
+from flota.specs.access.sharing import shared_with
 from flota.specs.errors import SpecError
 from flota.specs.networks.policy import inherit_allow
-from flota.specs.ownership import SHARED
 from flota.specs.rules.service import check_service
-from flota.specs.sharing import shared_with
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import lasting_volumes

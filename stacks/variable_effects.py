@@ -6,8 +6,8 @@ The values of environment variables and of ordinary secrets are no effect, so th
 import copy
 from collections.abc import Collection, Iterator
 
-from flota.model.routes.reverse_proxy import PURPOSE
-from flota.specs.ownership import BACKUP_SECRET
+from flota.specs.access.ownership import BACKUP_SECRET
+from flota.specs.routing.reverse_proxy import PURPOSE
 from flota.specs.services.hooks import HOOKS
 from flota.specs.versions import name_fields
 from flota.stacks.difference import differing_fields

@@ -4,8 +4,8 @@ import copy
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from flota.specs.ownership import BACKUP_SECRET
-from flota.specs.ownership import GENERATED as GENERATED
+from flota.specs.access.ownership import BACKUP_SECRET
+from flota.specs.access.ownership import GENERATED as GENERATED
 from flota.specs.versions import current, family, name_fields, name_of, number_of, numbered
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec, ServiceSpec

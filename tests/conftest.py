@@ -20,7 +20,7 @@ from hypothesis.internal.conjecture import providers
 
 from flota.base.lazy_imports import resolve_lazy_imports
 from flota.manager.raft import disk_reserve
-from flota.model.enums import settle_enums
+from flota.specs.enums import settle_enums
 from tests import needs, suites
 from tests.examples import EXPLORED
 from tests.runner import hangs, summary

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from flota.model.features import LEVEL
+from flota.specs.features import LEVEL
 from flota.v1.objects_pb2 import Cluster
 
 

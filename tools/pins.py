@@ -5,7 +5,7 @@ import os
 
 from rattler import BuildString, GenericVirtualPackage, PackageName, Version, solve
 
-from flota.cli.packaging import interpreter
+from flota.admin.packaging import interpreter
 
 BUILDS = ("python", "openssl", "libexpat", "libmpdec")
 HEADER = "# The builds from which interpreter.py assembles Python, with their SHA-256. `make pins` renews them.\n"

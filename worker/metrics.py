@@ -7,8 +7,8 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from flota.base.metrics.counters import start_at_zero
-from flota.model import log_drivers
 from flota.rpc import errors
+from flota.specs.logs import log_drivers
 
 SESSION = Gauge("flota_worker_session", "1 while this node has a session with a manager.")
 ROUND_TRIP = Gauge("flota_worker_round_trip_seconds", "The round trip between this node and the leader; 0 on a LAN.")

@@ -8,15 +8,15 @@ import argparse
 import gzip
 import time
 
-from flota.dashboard import overview
-from flota.dashboard.cluster import Tables
-from flota.dashboard.headline import summarize
-from flota.dashboard.pages import environment, parts_of
-from flota.dashboard.periods import recent
-from flota.dashboard.problems import ProblemList
-from flota.dashboard.rights import Rights
-from flota.dashboard.view_models import Views
-from flota.model.enums import settle_enums
+from flota.dashboard.access.rights import Rights
+from flota.dashboard.overview import overview
+from flota.dashboard.overview.headline import summarize
+from flota.dashboard.rendering.pages import environment, parts_of
+from flota.dashboard.rendering.problems import ProblemList
+from flota.dashboard.state.cluster import Tables
+from flota.dashboard.state.periods import recent
+from flota.dashboard.state.view_models import Views
+from flota.specs.enums import settle_enums
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState
 

@@ -40,9 +40,9 @@ from bench.manager.control_plane import nodes_of, put, service_of
 from flota.base import logging
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.process import Manager
-from flota.model.enums import settle_enums
 from flota.rpc.auth.identity import Identity
 from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
+from flota.specs.enums import settle_enums
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import ManagerConfig
 from flota.v1.types_pb2 import NodeRole, TaskState

@@ -38,7 +38,7 @@ from bench.processor import lab_seconds
 from bench.swarm import note
 from bench.workload import Swarm, until
 from flota.lab import Lab, LabError, layout
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
 from flota.v1.types_pb2 import TASK_STATE_RUNNING, NodeState
 

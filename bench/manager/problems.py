@@ -20,17 +20,17 @@ from random import Random
 import structlog
 
 from flota.base.processes import programs
-from flota.manager.clock import SteadyClock, SteadyTime
+from flota.manager.clocks.clock import SteadyClock, SteadyTime
 from flota.manager.control.servicer import Control
 from flota.manager.problems.catalogue import SWARM_RULES
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.store.schema import StoreObject
-from flota.model.enums import settle_enums
-from flota.model.features import LEVEL
 from flota.rpc.servers import local_server
+from flota.specs.access.ownership import STACK
 from flota.specs.defaults import with_defaults
-from flota.specs.ownership import STACK
+from flota.specs.enums import settle_enums
+from flota.specs.features import LEVEL
 from flota.v1.control_pb2_grpc import add_ControlServicer_to_server
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.types_pb2 import NodeRole, NodeState, TaskState

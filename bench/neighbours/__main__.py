@@ -45,7 +45,7 @@ from bench.neighbours.misbehaviours import MISBEHAVIOURS, STACKS, Misbehaviour, 
 from flota.lab import Lab
 from flota.lab.cgroups import hierarchies
 from flota.lab.layout import cgroup
-from flota.specs.node_memory import system_reserve
+from flota.specs.nodes.node_memory import system_reserve
 from tests.storm import image
 
 HOST = "bank.example"

@@ -18,7 +18,7 @@ from typing import Any
 
 from bench.raft.store_objects import task
 from flota.manager import __main__ as manager_main
-from flota.manager.leader_loops import LoopGroup
+from flota.manager.leader.leader_loops import LoopGroup
 from flota.manager.process import Manager
 from flota.manager.store import Transaction
 from flota.v1.objects_pb2 import Config

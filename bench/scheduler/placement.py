@@ -46,7 +46,7 @@ from flota.manager.operations.lookup import find
 from flota.manager.store import Transaction
 from flota.simulation.cluster import SimulatedCluster
 from flota.simulation.virtual_time import run
-from flota.specs.reboots import is_pending
+from flota.specs.nodes.reboots import is_pending
 from flota.v1.objects_pb2 import Task
 from flota.v1.reboots_pb2 import NodeReboot, RebootNodesRequest, RebootRequest
 from flota.v1.specs_pb2 import ServiceSpec

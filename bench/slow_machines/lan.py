@@ -35,7 +35,7 @@ from bench.worker import volumes
 from bench.workload import Rows
 from flota.base.processes import blocking_programs
 from flota.lab import Lab, busybox
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from tests.cluster.swarm import LabSwarm
 from tests.released import disks
 from tests.released.versions import PREVIOUS

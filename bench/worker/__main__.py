@@ -29,7 +29,7 @@ from bench.swarm import note
 from bench.worker.docker_worker import DockerWorker, private_mib_of
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import IpamConfig, NetworkAttachment, Peer, TaskState
-from flota.worker.images.unpack import unpack
+from flota.worker.images.layers.unpack import unpack
 from tests.cluster.worker.machine import Machine, OneWorkerCluster, eventually, is_of_monitors, seconds
 from tests.unit.manager.dispatcher.swarm import DispatcherSwarm
 

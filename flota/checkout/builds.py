@@ -13,8 +13,8 @@ from flota.base.wall_time import wall_time
 from flota.checkout.context_digests import ContextDigests
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
-from flota.client.build_context import paths_used
-from flota.client.building import Options, build, default_dockerfile, is_address, read_dockerfile
+from flota.client.images.build_context import paths_used
+from flota.client.images.building import Options, build, default_dockerfile, is_address, read_dockerfile
 from flota.client.session import Session
 from flota.client.stacks.building import (
     check_architecture,
@@ -26,8 +26,8 @@ from flota.client.stacks.building import (
     use_images,
 )
 from flota.client.stacks.shipping import ship, use_shipped
-from flota.model.platforms import architecture_in, normal_architecture
-from flota.specs.image_ownership import namespace_of
+from flota.specs.images.image_ownership import namespace_of
+from flota.specs.images.platforms import architecture_in, normal_architecture
 from flota.stacks.build_architectures import Swarm
 from flota.stacks.build_order import prerequisites
 from flota.stacks.errors import ComposeError

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from flota.base.files import path_checks
 from flota.checkout.fetching import Checkout
-from flota.client.build_context import digest_of, ignore_file
+from flota.client.images.build_context import digest_of, ignore_file
 
 
 class ContextDigests:

@@ -4,11 +4,11 @@ from collections.abc import Awaitable, Callable, Iterable
 
 lazy import grpc
 
-from flota.cli.failures import fail_with
-from flota.cli.output.screen import echo
 from flota.client.errors import ClientError
-lazy from flota.cli.session import Session
+from flota.terminal.failures import fail_with
+from flota.terminal.output.screen import echo
 lazy from flota.client.names import explained
+lazy from flota.terminal.session import Session
 
 
 async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str], Awaitable[str]]) -> None:

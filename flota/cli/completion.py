@@ -10,18 +10,18 @@ lazy import os
 lazy import click
 lazy from google.protobuf.empty_pb2 import Empty
 
-lazy from flota.cli.session import Session
 lazy from flota.cli.swarm.all_nodes import ask_all
 lazy from flota.cli.volumes.actions import of_all_nodes
 lazy from flota.client import lookup
-lazy from flota.client.contexts import DEFAULT, names
+lazy from flota.client.connection.contexts import DEFAULT, names
+lazy from flota.client.connection.targets import target_of
 lazy from flota.client.names import names_of
 lazy from flota.client.problems import list_problems
 lazy from flota.client.services import revisions_of
 lazy from flota.client.stacks.inventory import history
-lazy from flota.client.targets import target_of
-lazy from flota.model.task_states import slot_name
-lazy from flota.specs.schedules import all_runs, run_name
+lazy from flota.specs.services.schedules import all_runs, run_name
+lazy from flota.specs.task_states import slot_name
+lazy from flota.terminal.session import Session
 lazy from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListServicesRequest, ListTasksRequest
 lazy from flota.v1.disks_pb2 import NodeDiskRequest
 lazy from flota.v1.local_pb2 import ListImagesRequest

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import click
 lazy from click.shell_completion import CompletionItem
 
-from flota.cli.output.closed_streams import discard_closed_pipes, ignoring_closed_pipes
-from flota.cli.output.screen import echo
+from flota.terminal.output.closed_streams import discard_closed_pipes, ignoring_closed_pipes
+from flota.terminal.output.screen import echo
 lazy from flota.base.repeated_options import warn_of_repeats
 lazy from flota.cli.help.page import help_page
 

@@ -3,11 +3,11 @@
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from flota.cli.failures import BadFlag, fail_with
-from flota.cli.output.screen import echo
 from flota.client import lookup
-lazy from flota.cli.output.objects import print_objects
-lazy from flota.cli.session import Session
+from flota.terminal.failures import BadFlag, fail_with
+from flota.terminal.output.screen import echo
+lazy from flota.terminal.output.objects import print_objects
+lazy from flota.terminal.session import Session
 lazy from flota.v1.control_pb2 import ListUsesRequest
 
 

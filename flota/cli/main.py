@@ -13,12 +13,12 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.variables import COMPLETE_VARIABLE
-from flota.cli.failures import discard_output, report
 from flota.cli.groups import INVOKED, Group, Lazy
-from flota.cli.output import repeats
-from flota.cli.output.closed_streams import ignoring_closed_pipes, open_missing_streams
-from flota.cli.output.screen import guarded
-from flota.client.addresses import DEFAULT_HOST
+from flota.client.connection.addresses import DEFAULT_HOST
+from flota.terminal.failures import discard_output, report
+from flota.terminal.output import repeats
+from flota.terminal.output.closed_streams import ignoring_closed_pipes, open_missing_streams
+from flota.terminal.output.screen import guarded
 
 
 class Settings(NamedTuple):

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 import click
 import grpc
 
-from flota.cli.output.problems import acknowledgement_line, consequence_lines, problem_line
-from flota.cli.output.screen import escaped
-from flota.cli.session import Session, with_session
 from flota.client.errors import ClientError
 from flota.client.problems import list_problems
 from flota.client.session import failure_of
-from flota.specs.problems import by_cause, is_advice, is_alarm, severity_word, state_word
+from flota.specs.messages.problems import by_cause, is_advice, is_alarm, severity_word, state_word
+from flota.terminal.output.problems import acknowledgement_line, consequence_lines, problem_line
+from flota.terminal.output.screen import escaped
+from flota.terminal.session import Session, with_session
 from flota.v1.problems_pb2 import Problem
 
 OK, WARNING, CRITICAL = 0, 1, 2

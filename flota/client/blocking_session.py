@@ -14,9 +14,9 @@ lazy import asyncio
 lazy import grpc.aio
 lazy from google.protobuf.message_factory import GetMessageClass
 
-from flota.client.addresses import socket_path
+from flota.client.connection.addresses import socket_path
+from flota.client.connection.targets import Target
 from flota.client.session import Session
-from flota.client.targets import Target
 from flota.rpc import blocking_read
 lazy from flota.v1 import containers_pb2_grpc, control_pb2_grpc, local_pb2_grpc, volume_copies_pb2_grpc
 

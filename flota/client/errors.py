@@ -2,7 +2,7 @@
 
 import sys
 
-from flota.client.lines import ErrorLine, FailureReport
+from flota.client.text.lines import ErrorLine, FailureReport
 
 
 class ClientError(Exception):

@@ -12,11 +12,11 @@ from flota.base.wall_time import wall_time_ns
 from flota.client.errors import status_of
 from flota.client.reconnect import fail_over
 from flota.client.session import Session
-from flota.model.plain_text import plain
 from flota.rpc.resuming import resumed
-from flota.specs.log_cursor import LogCursor
-from flota.specs.log_lines import Line, data_of, message_of
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.logs.log_cursor import LogCursor
+from flota.specs.logs.log_lines import Line, data_of, message_of
+from flota.specs.messages.plain_text import plain
 from flota.v1.logs_pb2 import (
     LogMessage,
     LogOptions,

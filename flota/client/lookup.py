@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from itertools import batched
 
 from flota.client.errors import ClientError, Missing, NodeOnly, status_of
-from flota.client.lines import not_found
 from flota.client.names import suggestion_from
+from flota.client.text.lines import not_found
 lazy from flota.client.session import Session
 lazy from flota.specs.versions import later_versions, with_number
 lazy from flota.v1.control_pb2 import (

@@ -1,12 +1,12 @@
 """Lists a swarm's object names by kind, and suggests the closest match for an unknown name."""
 
 from flota.client.errors import ClientError, Missing, status_of
-from flota.client.formatting import suggestion
-from flota.client.lines import not_found, reason_and_names
-from flota.specs.ownership import STACK
+from flota.client.text.formatting import suggestion
+from flota.client.text.lines import not_found, reason_and_names
+from flota.specs.access.ownership import STACK
 lazy from flota.client.session import Session
-lazy from flota.model.error_reasons import Reason
-lazy from flota.model.stack_records import is_record
+lazy from flota.specs.messages.error_reasons import Reason
+lazy from flota.specs.stacks.stack_records import is_record
 lazy from flota.v1 import control_pb2 as pb
 lazy from flota.v1.local_pb2 import ListImagesRequest
 lazy from flota.v1.users_pb2 import ListUsersRequest

@@ -7,7 +7,7 @@ from flota.client.retry import retry_on_conflict
 lazy from flota.client.findings import findings_of, report
 lazy from flota.client.session import Session
 lazy from flota.specs.findings import Finding
-lazy from flota.specs.manager_count import count_risk
+lazy from flota.specs.nodes.manager_count import count_risk
 lazy from flota.v1.control_pb2 import CheckNodeChangeRequest, RemoveNodeRequest, UpdateNodeRequest
 lazy from flota.v1.objects_pb2 import Node
 lazy from flota.v1.specs_pb2 import NodeSpec

@@ -11,8 +11,8 @@ lazy import grpc
 from flota.client.errors import Unavailable
 from flota.rpc.resuming import RECONNECT_SECONDS, RETRY_SECONDS, is_stream_lost
 lazy from flota.client.session import Session
-lazy from flota.model.error_reasons import Reason
 lazy from flota.rpc.errors import reason_of
+lazy from flota.specs.messages.error_reasons import Reason
 
 
 def is_manager_lost(session: Session, error: BaseException) -> bool:

@@ -3,7 +3,7 @@
 from flota.client.errors import ClientError
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
-from flota.model.task_states import ORCHESTRATED, of_kinds
+from flota.specs.task_states import ORCHESTRATED, of_kinds
 from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun

@@ -10,13 +10,13 @@ from flota.client import lookup
 from flota.client.errors import ClientError, InvalidInput
 from flota.client.retry import retry_on_conflict
 lazy from flota.client.findings import findings_of, report
-lazy from flota.client.image_pins import pin
+lazy from flota.client.images.image_pins import pin
 lazy from flota.client.session import Session
-lazy from flota.model.command_lines import shell_words
 lazy from flota.specs.findings import Finding
+lazy from flota.specs.messages.command_lines import shell_words
 lazy from flota.specs.rollout import updates
-lazy from flota.specs.schedules import schedule_of
 lazy from flota.specs.services.replicas import replicas_of, scale_refusal
+lazy from flota.specs.services.schedules import schedule_of
 lazy from flota.v1.control_pb2 import (
     CheckChangesRequest,
     CreateServiceRequest,

@@ -15,19 +15,19 @@ lazy import socket
 lazy import grpc
 lazy import grpc.aio
 
-from flota.client.addresses import SSH, TCP, machines_of, socket_path
-from flota.client.daemon_advice import how_to_get_access, how_to_start
+from flota.client.connection.addresses import SSH, TCP, machines_of, socket_path
+from flota.client.connection.daemon_advice import how_to_get_access, how_to_start
+from flota.client.connection.targets import Target, target_of
 from flota.client.errors import ClientError, Conflict, Forbidden, Missing, NodeOnly, Refused, Unavailable, status_of
-from flota.client.lines import error_line
-from flota.client.targets import Target, target_of
-from flota.model.command_lines import shell_words
-lazy from flota.client.contexts import pin
-lazy from flota.client.credentials import Credentials, read, unpack
-lazy from flota.client.managers import has_leader, with_leader
-lazy from flota.client.renewal import expiry_of, keep_current
-lazy from flota.client.slow_calls import SlowDiskNotice
-lazy from flota.client.ssh import Tunnel
-lazy from flota.client.staleness import Consistency, StaleWarning
+from flota.client.text.lines import error_line
+from flota.specs.messages.command_lines import shell_words
+lazy from flota.client.connection.contexts import pin
+lazy from flota.client.connection.credentials import Credentials, read, unpack
+lazy from flota.client.connection.managers import has_leader, with_leader
+lazy from flota.client.connection.renewal import expiry_of, keep_current
+lazy from flota.client.connection.slow_calls import SlowDiskNotice
+lazy from flota.client.connection.ssh import Tunnel
+lazy from flota.client.connection.staleness import Consistency, StaleWarning
 lazy from flota.rpc.channels import local_channel, managers_channel
 lazy from flota.rpc.errors import names_in, reason_of
 lazy from flota.rpc.hung_peers import failing_hung_attempts

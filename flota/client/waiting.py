@@ -4,10 +4,10 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from flota.client.errors import NotConverged
-from flota.client.lines import FailureReport
 from flota.client.reconnect import until_answered
 from flota.client.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.session import Session
+from flota.client.text.lines import FailureReport
 from flota.client.watch import Selector, View
 from flota.specs.rollout.updates import is_retried_rollback, update_mark
 from flota.specs.services.convergence import Convergence, Goal, Progress

@@ -14,14 +14,14 @@ from cryptography import x509
 
 from flota.client.errors import ClientError
 from flota.client.session import Session
-from flota.dashboard.access import Visitors
-from flota.dashboard.authentication import PersonSession
-from flota.dashboard.cluster import Watched
-from flota.dashboard.pages import CLUSTER
+from flota.dashboard.access.access import Visitors
+from flota.dashboard.access.authentication import PersonSession
+from flota.dashboard.rendering.pages import CLUSTER
 from flota.dashboard.serving import VISITORS, make_app
-from flota.model.routes.reverse_proxy import IS_CURRENT, MAX_HEADER_BYTES
+from flota.dashboard.state.cluster import Watched
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import MANAGER_NAME
+from flota.specs.routing.reverse_proxy import IS_CURRENT, MAX_HEADER_BYTES
 from flota.v1.local_pb2 import InfoRequest
 
 

@@ -18,39 +18,15 @@ from flota.base.background import lasting
 from flota.base.processes.unused_memory import give_back_memory
 from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError
-from flota.client.formatting import capital
 from flota.client.session import Session
-from flota.dashboard import (
-    actions,
-    cli_login,
-    editor,
-    git_hooks,
-    history,
-    image_updates,
-    log_pages,
-    login,
-    nodes,
-    notifications,
-    overview,
-    resources,
-    secret_forms,
-    service_form,
-    service_page,
-    services,
-    shell,
-    stacks,
-    usage_file,
-    users,
-    volume_recovery,
-    volumes,
-)
-from flota.dashboard.access import Visitors, is_right
-from flota.dashboard.actions import JOBS, Jobs, own_path, reason_of, refuse, unsent
-from flota.dashboard.addresses import ADDRESSES, Addresses
-from flota.dashboard.authentication import PEOPLE, SESSION_COOKIE, UserSessions
-from flota.dashboard.cluster import Watched
-from flota.dashboard.login import closed
-from flota.dashboard.pages import (
+from flota.client.text.formatting import capital
+from flota.dashboard.access.access import Visitors, is_right
+from flota.dashboard.access.authentication import PEOPLE, SESSION_COOKIE, UserSessions
+from flota.dashboard.access.rights import Rights
+from flota.dashboard.overview import history, overview
+from flota.dashboard.rendering import actions
+from flota.dashboard.rendering.actions import JOBS, Jobs, own_path, reason_of, refuse, unsent
+from flota.dashboard.rendering.pages import (
     CLUSTER,
     FIGURES,
     FORM_TARGET,
@@ -61,13 +37,22 @@ from flota.dashboard.pages import (
     prepare,
     read_assets,
 )
-from flota.dashboard.periods import STEP
-from flota.dashboard.rights import Rights
-from flota.dashboard.usage_history import Figures
-from flota.dashboard.view_models import Views
-from flota.dashboard.volume_sizes import SIZES, VolumeSizes
-from flota.model.enums import settle_enums
-from flota.specs.dashboard import host_of
+from flota.dashboard.resources import resources, secret_forms
+from flota.dashboard.services import image_updates, log_pages, service_form, service_page, services, shell
+from flota.dashboard.services.addresses import ADDRESSES, Addresses
+from flota.dashboard.stacks import editor, git_hooks, stacks
+from flota.dashboard.state import usage_file
+from flota.dashboard.state.cluster import Watched
+from flota.dashboard.state.periods import STEP
+from flota.dashboard.state.usage_history import Figures
+from flota.dashboard.state.view_models import Views
+from flota.dashboard.swarm import nodes, notifications
+from flota.dashboard.users import cli_login, login, users
+from flota.dashboard.users.login import closed
+from flota.dashboard.volumes import volume_recovery, volumes
+from flota.dashboard.volumes.volume_sizes import SIZES, VolumeSizes
+from flota.specs.access.dashboard import host_of
+from flota.specs.enums import settle_enums
 from flota.specs.syntax.units import format_size
 from flota.v1.users_pb2 import GetCallerRequest
 

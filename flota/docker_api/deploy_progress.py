@@ -16,7 +16,7 @@ import grpc
 from flota.docker_api.failures import HttpFailure, failure_of
 from flota.docker_api.http import BACKEND, Call
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.stacks import lost_writers
 from flota.v1.control_pb2 import (
     CheckChangesRequest,

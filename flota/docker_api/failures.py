@@ -6,8 +6,8 @@ The status codes follow moby's api/server/httpstatus. Messages that clients matc
 import grpc
 import grpc.aio
 
-from flota.model.error_reasons import Reason
 from flota.rpc.errors import FlotaError, OutOfSequence, error_from
+from flota.specs.messages.error_reasons import Reason
 
 _STATUS = {
     grpc.StatusCode.INVALID_ARGUMENT: 400,

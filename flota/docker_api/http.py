@@ -13,8 +13,8 @@ from flota.docker_api.api_versions import NEWEST
 from flota.docker_api.backend import Backend
 from flota.docker_api.filters import Filters
 from flota.docker_api.translation.fields import Fields, parse_json
-from flota.model.registry_logins import without_empty_login
 from flota.rpc.errors import InvalidArgument
+from flota.specs.images.registry_logins import without_empty_login
 
 HEADERS = {
     "Api-Version": ".".join(map(str, NEWEST)),

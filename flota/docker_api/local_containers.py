@@ -15,12 +15,12 @@ from flota.docker_api.translation import container
 from flota.docker_api.translation.container import Local
 from flota.docker_api.translation.host_config import with_image
 from flota.docker_api.translation.machine import is_manager
-from flota.model.go_json import IMAGE_CONFIG, read_json
-from flota.model.image_references import ImageReference
-from flota.model.networks.network_options import HOST, NONE, PREDEFINED
-from flota.model.task_states import task_name
 from flota.rpc.errors import InvalidArgument, NotFound
+from flota.specs.docker_api.go_json import IMAGE_CONFIG, read_json
+from flota.specs.images.image_references import ImageReference
+from flota.specs.networks.network_options import HOST, NONE, PREDEFINED
 from flota.specs.services.task_names import BadTaskName, TaskResolver
+from flota.specs.task_states import task_name
 from flota.v1.containers_pb2 import (
     ContainerSizesRequest,
     ListBridgesRequest,

@@ -16,12 +16,12 @@ from flota.docker_api.migration_data import Hold, VolumesHere, hold_of
 from flota.docker_api.migration_differences import differences, make_portable
 from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
-from flota.model.command_lines import shell_words
-from flota.model.routes.reverse_proxy import place_of
 from flota.rpc.errors import FlotaError
 from flota.specs.errors import SpecError
-from flota.specs.ineffective import clean_overlay, clean_service
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.routing.reverse_proxy import place_of
 from flota.specs.rules.images import check_insecure_registry, check_mirror
+from flota.specs.services.ineffective import clean_overlay, clean_service
 from flota.specs.syntax.traefik import follow_labels, proxy_among, reads_labels, web_port
 from flota.specs.volumes.missing_source import has_docker_socket
 from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec

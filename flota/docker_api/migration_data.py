@@ -13,8 +13,8 @@ from itertools import chain
 from typing import NamedTuple
 
 from flota.docker_api.docker_swarm import DockerSwarm, Json
-from flota.model.command_lines import shell_words
-from flota.specs.schedules import asks_for_runs
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.services.schedules import asks_for_runs
 from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.volumes.writers import data_binds, lasting_volumes
 from flota.v1.specs_pb2 import ServiceSpec

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping
 from google.protobuf.message import Message
 
 from flota.docker_api.migration_data import NO_NODE
-from flota.model.networks.network_options import DEFAULT_NETWORK
 from flota.specs.defaults import with_defaults
+from flota.specs.networks.network_options import DEFAULT_NETWORK
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 
 # The messages whose fields are named separately.

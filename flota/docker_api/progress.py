@@ -7,10 +7,10 @@ running or completed ones (docker/cli, cli/command/service/progress).
 import copy
 from collections.abc import Collection, Mapping
 
-from flota.model.task_states import is_replica, is_terminal, is_wanted
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.status import is_updating
 from flota.specs.services.service_tasks import is_outdated
+from flota.specs.task_states import is_replica, is_terminal, is_wanted
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskState
 

@@ -1,6 +1,6 @@
 """Go's globs in Docker's filters, translated for RE2."""
 
-from flota.specs.patterns import Pattern
+from flota.specs.syntax.patterns import Pattern
 
 
 def of_path(text: str) -> Pattern:

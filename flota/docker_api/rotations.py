@@ -3,7 +3,7 @@
 import grpc
 
 from flota.docker_api.http import Call
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.specs.versions import (
     KINDS,
     File,

@@ -12,15 +12,15 @@ from flota.base.wall_time import wall_time_ns
 from flota.docker_api import re2
 from flota.docker_api.translation import container
 from flota.docker_api.translation.events import Event
-from flota.model.container_labels import container_labels
-from flota.model.networks.network_options import PREDEFINED
-from flota.model.task_states import is_terminal, task_name
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import InvalidArgument
+from flota.specs.containers.container_labels import container_labels
 from flota.specs.docker_api import image_filters
 from flota.specs.docker_api.filters import FilterValues, Table
 from flota.specs.docker_api.swarm_filters import NETWORKS, VOLUMES, AnyNetwork
 from flota.specs.docker_api.values import parse_moment
+from flota.specs.networks.network_options import PREDEFINED
+from flota.specs.task_states import is_terminal, task_name
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Volume

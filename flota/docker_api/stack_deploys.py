@@ -9,11 +9,11 @@ from flota.base.wall_time import wall_time
 from flota.docker_api import deploy_progress
 from flota.docker_api.http import BACKEND, Call
 from flota.docker_api.translation.fields import Fields
-from flota.model.error_reasons import Reason
-from flota.model.stack_records import RECORD
 from flota.rpc.errors import reason_of
-from flota.specs.ownership import SHARED, STACK
-from flota.specs.sharing import shared_with
+from flota.specs.access.ownership import SHARED, STACK
+from flota.specs.access.sharing import shared_with
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.stacks.stack_records import RECORD
 from flota.specs.versions import File, full_name, kind_of, owner_of
 from flota.specs.volumes.writers import external_volumes
 from flota.stacks import unnamed

@@ -19,12 +19,12 @@ from aiohttp import web
 
 from flota.docker_api.backend import Backend
 from flota.docker_api.remote_users import NAMED_BY_START, subject_of
-from flota.model.ids import ID_LENGTH
 from flota.rpc.address_race import as_connected
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.rights import RECORDED_HERE
 from flota.rpc.channels import node_channel
 from flota.rpc.forward import WORKLOAD_KEY, wrapped
+from flota.specs.ids import ID_LENGTH
 from flota.v1.audit_pb2 import ReportCallRequest
 from flota.v1.audit_pb2_grpc import AuditStub
 from flota.v1.containers_pb2 import ListContainersRequest

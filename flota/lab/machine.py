@@ -151,7 +151,7 @@ def environment(python: str = "") -> dict[str, str]:
     leading_away = ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "DOCKER_HOST")
     kept = {name: value for name, value in os.environ.items() if name not in leading_away}
     path = layout.path_with(python or sys.executable, kept.get("PATH", os.defpath))
-    # FLOTA_IN_LAB makes commands ignore the user's selected context (flota/client/target_selection.py).
+    # FLOTA_IN_LAB makes commands ignore the user's selected context (flota/client/connection/target_selection.py).
     return kept | {"PATH": path, "FLOTA_IN_LAB": "1", "FLOTA_REBOOT_COMMAND": _REBOOT_COMMAND}
 
 

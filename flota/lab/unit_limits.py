@@ -5,7 +5,7 @@ import re
 import resource
 from pathlib import Path
 
-_UNIT = Path(__file__).parents[1] / "cli/machine/flota.service"
+_UNIT = Path(__file__).parents[1] / "admin/machine/flota.service"
 _DEFAULT_UMASK = "0022"
 
 

@@ -15,12 +15,12 @@ import time
 import structlog
 
 from flota.base.background import wait_at_most
-from flota.model.command_lines import shell_words
-from flota.model.networks.node_addresses import ORIGINAL_WITHIN
-from flota.model.networks.node_reach import is_hidden
 from flota.node import addresses, clone
 from flota.node.node import Move, Node
 from flota.node.process import ChildFailed
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.networks.node_addresses import ORIGINAL_WITHIN
+from flota.specs.networks.node_reach import is_hidden
 from flota.v1.local_pb2 import InfoResponse
 from flota.v1.process_pb2 import NodeRecord
 

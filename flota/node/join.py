@@ -16,14 +16,11 @@ import structlog
 from flota.base.background import to_the_end
 from flota.base.deadlines import CONNECT_ROUND_TRIPS, RECONNECT_ROUND_TRIPS
 from flota.base.processes.port_holders import holder
-from flota.manager.bootstrap import DEFAULT_DATA_PATH_PORT, first_identity, pool_warnings
 from flota.manager.ca.external_root import given_root
 from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
+from flota.manager.cluster.bootstrap import DEFAULT_DATA_PATH_PORT, first_identity, pool_warnings
 from flota.manager.operations.rules import check_cluster_spec, check_pools
 from flota.manager.raft.storage import Storage
-from flota.model.command_lines import shell_words
-from flota.model.error_reasons import Reason
-from flota.model.networks.address_ranges import reported
 from flota.node import addresses
 from flota.node import record as records
 from flota.node.address_advice import init_warnings, join_advice
@@ -42,6 +39,9 @@ from flota.rpc.errors import (
     Unavailable,
     error_from,
 )
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.networks.address_ranges import reported
 from flota.v1.ca_pb2 import WithdrawNodeRequest
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.control_pb2 import GetJoinTokensRequest, GetUnlockKeyRequest

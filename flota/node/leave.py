@@ -14,13 +14,13 @@ import grpc
 import grpc.aio
 import structlog
 
-from flota.model.error_reasons import Reason
 from flota.node import record as records
 from flota.node.node import Node
 from flota.node.rejoin import worker_status
 from flota.rpc.address_race import as_connected
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable, error_from
+from flota.specs.messages.error_reasons import Reason
 from flota.v1.control_pb2 import GetNodeRequest, ListNodesRequest, UpdateNodeRequest
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.local_pb2 import ListLocalTasksRequest, RemoveAllTasksRequest

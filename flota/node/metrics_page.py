@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 import flota.manager
 import flota.worker
 from flota.base.metrics.exposition import WrittenFamily
-from flota.manager.clock import SteadyClock
+from flota.manager.clocks.clock import SteadyClock
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
 from flota.manager.problems.loop import Problems

@@ -26,8 +26,6 @@ from flota.manager.ca.self_renewal import sign_for_itself
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 from flota.manager.raft.storage import Storage
-from flota.model import clones
-from flota.model.error_reasons import Reason
 from flota.node import addresses, certificate, child_config, clone, kept_logs
 from flota.node import record as records
 from flota.node.autolock import LOCKED, Keys, is_sealed
@@ -40,6 +38,8 @@ from flota.node.process import ChildFailed, Launch, execute, program, until_pred
 from flota.node.supervisor import Child
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.nodes import clones
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.local_pb2 import ManagerReport
 from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig

@@ -13,7 +13,7 @@ from pathlib import Path
 import structlog
 
 from flota.base.wall_time import wall_time
-from flota.manager.bootstrap import restored_identity
+from flota.manager.cluster.bootstrap import restored_identity
 from flota.manager.recovery.state import prepare_state
 from flota.node import addresses
 from flota.node.child_config import BootstrapOptions

@@ -9,10 +9,10 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
-from flota.model.routes.reverse_proxy import MAX_FORWARDED, MAX_MATCHES
-from flota.model.routes.route_patterns import Pattern, literal, replacement_parts, translate
 from flota.reverse_proxy.files import Files, checker_socket, decidable, digest, limited
 from flota.reverse_proxy.route_lookup import DOT_SEGMENT
+from flota.specs.routing.reverse_proxy import MAX_FORWARDED, MAX_MATCHES
+from flota.specs.routing.route_patterns import Pattern, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep
 
 # Whether a request uses HTTPS. The frontend sets this header from the connection or from a trusted proxy's header.

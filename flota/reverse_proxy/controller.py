@@ -15,7 +15,6 @@ import structlog
 
 from flota.base.processes.port_holders import holder
 from flota.base.wall_time import wall_time
-from flota.model.routes.reverse_proxy import DASHBOARD, PORTS
 from flota.reverse_proxy.access_log import AccessLog
 from flota.reverse_proxy.admin import HAProxyError
 from flota.reverse_proxy.certificates import last_change
@@ -31,6 +30,7 @@ from flota.reverse_proxy.sleeping import Sleepers
 from flota.reverse_proxy.spare_backends import Spares
 from flota.reverse_proxy.traffic import Traffic
 from flota.reverse_proxy.wake_probe import Probes
+from flota.specs.routing.reverse_proxy import DASHBOARD, PORTS
 from flota.v1.dispatcher_pb2 import AssignmentChange
 
 _log = structlog.get_logger("door")

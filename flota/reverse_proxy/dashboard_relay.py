@@ -17,9 +17,9 @@ import structlog
 from flota.base import conditions
 from flota.base.conditions import RETRY_TTL, Code
 from flota.base.deadlines import RoundTrip, allowing_for
-from flota.model.routes.reverse_proxy import IS_CURRENT
 from flota.reverse_proxy.wake_probe import MakeSocket
 from flota.rpc.channels import MANAGER_NAME
+from flota.specs.routing.reverse_proxy import IS_CURRENT
 
 _log = structlog.get_logger("door")
 # The name of the relay's abstract Unix socket, in HAProxy's network namespace.

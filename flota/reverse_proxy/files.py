@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from urllib.parse import quote
 
-from flota.model.routes.route_patterns import translate
+from flota.specs.routing.route_patterns import translate
 
 # Files with these suffixes are named after their content or an object's id, and are deleted once they are unused.
 TRANSIENT = (".list", ".html", ".pem")

@@ -10,8 +10,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from flota.model.networks.target_ports import routed_port
-from flota.model.routes.reverse_proxy import (
+from flota.reverse_proxy.files import digest
+from flota.reverse_proxy.wake_probe import Endpoint
+from flota.specs.networks.target_ports import routed_port
+from flota.specs.routing.reverse_proxy import (
     BY_SERVER_NAME,
     CERTIFICATE,
     CHALLENGE,
@@ -26,9 +28,7 @@ from flota.model.routes.reverse_proxy import (
     place_of,
     users_of,
 )
-from flota.model.routes.route_order import backend_port, resolution_of
-from flota.reverse_proxy.files import digest
-from flota.reverse_proxy.wake_probe import Endpoint
+from flota.specs.routing.route_order import backend_port, resolution_of
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.routes_pb2 import HttpRoute, RouteStep

@@ -8,8 +8,8 @@ route with fewer access checks.
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
-from flota.model.routes.reverse_proxy import title_of
 from flota.reverse_proxy.model import State, Target
+from flota.specs.routing.reverse_proxy import title_of
 from flota.v1.routes_pb2 import HttpRoute, Resolution
 
 # Returns why HAProxy rejects a state's configuration, or "" if it accepts it.

@@ -14,8 +14,10 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from urllib.parse import unquote_to_bytes
 
-from flota.model.routes.reverse_proxy import DASHBOARD
-from flota.model.routes.route_order import (
+from flota.reverse_proxy.files import Files, decidable, digest, limited
+from flota.reverse_proxy.model import Target
+from flota.specs.routing.reverse_proxy import DASHBOARD
+from flota.specs.routing.route_order import (
     GUARDS,
     LIMITS,
     is_guarded,
@@ -25,9 +27,7 @@ from flota.model.routes.route_order import (
     router_order,
     tls_of_hosts,
 )
-from flota.model.routes.route_patterns import literal, translate
-from flota.reverse_proxy.files import Files, decidable, digest, limited
-from flota.reverse_proxy.model import Target
+from flota.specs.routing.route_patterns import literal, translate
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition
 
 _PATHS = (RouteCondition.KIND_PATH, RouteCondition.KIND_PATH_PREFIX, RouteCondition.KIND_PATH_REGEX)

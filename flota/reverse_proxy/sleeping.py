@@ -20,10 +20,10 @@ from google.protobuf.duration_pb2 import Duration
 from flota.base import conditions
 from flota.base.background import until_any_set
 from flota.base.conditions import RETRY_TTL, Code
-from flota.model.routes.reverse_proxy import report_interval
 from flota.reverse_proxy.admin import HAProxyError, ask
 from flota.reverse_proxy.model import Target
 from flota.reverse_proxy.wake_probe import MakeSocket
+from flota.specs.routing.reverse_proxy import report_interval
 from flota.v1.dispatcher_pb2 import ReportRequestsRequest
 from flota.v1.dispatcher_pb2_grpc import SleepingServicesStub
 

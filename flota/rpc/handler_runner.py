@@ -18,9 +18,6 @@ import grpc.aio
 import structlog
 from google.protobuf.message import DecodeError, Message
 
-from flota.model.error_reasons import Reason
-from flota.model.error_texts import shortened
-from flota.model.ids import new_id
 from flota.rpc.auth.callers import Caller, current_caller, set_caller
 from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.channels import MAX_MESSAGE_BYTES
@@ -38,6 +35,9 @@ from flota.rpc.forward import REQUEST_ID_KEY, Handler, kind_of, rpc_handler
 from flota.rpc.idempotency import IDEMPOTENCY_KEY, set_idempotency_key
 from flota.rpc.staleness import CONSISTENCY_KEY, NEVER_STALE, begin_answer, stale_metadata
 from flota.rpc.trailers import trailers_of
+from flota.specs.ids import new_id
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.messages.error_texts import shortened
 from flota.v1.auth_pb2 import Caller as Kind
 
 _log = structlog.get_logger("rpc")

@@ -17,9 +17,9 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from flota.model.ids import ID_LENGTH, base36, new_id
 from flota.rpc.errors import Undecided
 from flota.rpc.trailers import ANSWERED_KEY, UNDECIDED_KEY, has_trailer
+from flota.specs.ids import ID_LENGTH, base36, new_id
 
 # The metadata key that carries a create call's idempotency key.
 IDEMPOTENCY_KEY = "flota-repeat-key"

@@ -14,7 +14,6 @@ import grpc
 import grpc.aio
 
 from flota.base.deadlines import COMMAND_TIMEOUT
-from flota.model.networks.node_ports import is_loopback
 from flota.rpc.auth.callers import LOCAL, Authenticator, Caller, UserRemoved, host_of_peer
 from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.contract import Method, methods
@@ -36,6 +35,7 @@ from flota.rpc.open_streams import Calling, OpenStreams, Subscribe
 from flota.rpc.rate_limits import Rates
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, NEVER_STALE, STALE
 from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trailers, has_trailer, trailers_of
+from flota.specs.networks.node_ports import is_loopback
 from flota.v1.auth_pb2 import Caller as Kind
 
 _LEADER_PAUSE = 0.05

@@ -14,7 +14,6 @@ import grpc.aio
 
 from flota.base.files.socket_files import root_only
 from flota.base.processes.port_holders import holder
-from flota.model.networks.node_addresses import node_address
 from flota.rpc.auth.callers import Authenticator, Caller, Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES, PING_INTERVAL
@@ -23,6 +22,7 @@ from flota.rpc.grpc_workarounds.certificate_fetcher import CertificateFetcher, S
 from flota.rpc.handler_runner import LARGEST_TAKEN, Audit, Redact
 from flota.rpc.interceptor import Interceptor, Router
 from flota.rpc.open_streams import Subscribe
+from flota.specs.networks.node_addresses import node_address
 
 _OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),

@@ -7,7 +7,7 @@ from statistics import median
 from typing import Any
 
 from flota.simulation.cluster import SimulatedCluster
-from flota.specs.node_memory import allocatable
+from flota.specs.nodes.node_memory import allocatable
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState

@@ -9,7 +9,7 @@ import selectors
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from flota.manager.clock import SteadyTime
+from flota.manager.clocks.clock import SteadyTime
 
 
 class Deadlock(Exception):

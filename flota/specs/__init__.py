@@ -1,6 +1,5 @@
-"""flota.specs: validation and syntax of the specs of services, networks, secrets and the cluster.
+"""flota.specs: the pure rules of flota.v1's messages on which several processes must agree.
 
 `rules` holds the validation rules, `syntax` parses and formats short forms, `constraints` is the placement language,
-and `defaults` fills in omitted fields. The package is pure and independent of gRPC. The managers, stacks, the Docker
-API server and the CLI all use it.
+and `defaults` fills in omitted fields. The other folders have one subject each. The package is independent of gRPC.
 """

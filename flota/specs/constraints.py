@@ -15,9 +15,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 
-from flota.model.platforms import normal_architecture, platform_fits
-from flota.model.task_states import template_slot
 from flota.specs.errors import SpecError
+from flota.specs.images.platforms import normal_architecture, platform_fits
+from flota.specs.task_states import template_slot
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import NodeRole

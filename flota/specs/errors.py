@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Self
 
-from flota.model.error_texts import quoted, shortened
+from flota.specs.messages.error_texts import quoted, shortened
 
 type Path = tuple[str | int, ...]
 

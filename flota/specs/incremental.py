@@ -1,6 +1,6 @@
 """Computations that yield after each small step, so that they do not block a manager's heartbeats. Pure.
 
-A client runs them with `at_once`, and a manager with manager/time_slicing.py.
+A client runs them with `at_once`, and a manager with manager/clocks/time_slicing.py.
 """
 
 from collections.abc import Callable, Generator, Iterable

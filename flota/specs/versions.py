@@ -11,7 +11,7 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ServiceSpec
 

@@ -24,15 +24,15 @@ from typing import Any, NamedTuple
 import structlog
 
 from flota.manager.access.audit_changes import changes_of, hide_credentials
-from flota.manager.clock import Clock, seconds, timestamp
+from flota.manager.clocks.clock import Clock, seconds, timestamp
 from flota.manager.store import Store, StoreError, Transaction
 from flota.manager.store.transaction import Write
-from flota.model.ids import new_id
-from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import RECORDED_HERE
 from flota.rpc.contract import Method
 from flota.rpc.errors import FlotaError, InvalidArgument, ResourceExhausted
+from flota.specs.ids import new_id
+from flota.specs.task_states import task_name
 from flota.v1 import audit_pb2_grpc
 from flota.v1.audit_pb2 import (
     AuditChange,

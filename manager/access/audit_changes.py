@@ -17,7 +17,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.store.schema import word_of
 from flota.manager.store.transaction import Write
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
 from flota.v1.audit_pb2 import AuditChange
 
 HIDDEN = "(hidden)"

@@ -13,8 +13,8 @@ from flota.manager.store.references import INDEX, USER
 from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, PermissionDenied
-from flota.specs.delegations import FOLLOWED_IMAGE, FOLLOWED_STACK, SCHEDULE, WEBHOOK, described
-from flota.specs.ownership import HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
+from flota.specs.access.delegations import FOLLOWED_IMAGE, FOLLOWED_STACK, SCHEDULE, WEBHOOK, described
+from flota.specs.access.ownership import HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
 from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Config, Service

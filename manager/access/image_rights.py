@@ -1,4 +1,4 @@
-"""Prevents operators from using images that were built for other stacks (specs/image_ownership.py)."""
+"""Prevents operators from using images that were built for other stacks (specs/images/image_ownership.py)."""
 
 from collections.abc import Collection, Iterator
 
@@ -6,7 +6,7 @@ from flota.manager.access.permissions import acting_for, stack_of
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import PermissionDenied
-from flota.specs.image_ownership import image_key, is_foreign_name, refusal
+from flota.specs.images.image_ownership import image_key, is_foreign_name, refusal
 from flota.specs.services.task_images import images_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec

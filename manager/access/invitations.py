@@ -8,10 +8,10 @@ derived from the secret.
 import hashlib
 import hmac
 
-from flota.manager.clock import seconds, timestamp
-from flota.model.command_lines import shell_words
+from flota.manager.clocks.clock import seconds, timestamp
 from flota.rpc.auth.tokens import JoinToken, join_authority
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from flota.specs.messages.command_lines import shell_words
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import User
 

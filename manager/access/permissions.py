@@ -4,14 +4,14 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from flota.manager.store import ReadTables, Transaction
-from flota.model.error_reasons import Reason
-from flota.model.routes.reverse_proxy import PAGE, PURPOSE, USERS
-from flota.model.stack_names import allows, covers, includes, is_prefix, reach_of, stack_by_prefix
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import role_word
 from flota.rpc.errors import PermissionDenied
-from flota.specs.ownership import BACKUP_SECRET, SHARED, STACK
-from flota.specs.sharing import shared_with
+from flota.specs.access.ownership import BACKUP_SECRET, SHARED, STACK
+from flota.specs.access.sharing import shared_with
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.routing.reverse_proxy import PAGE, PURPOSE, USERS
+from flota.specs.stacks.stack_names import allows, covers, includes, is_prefix, reach_of, stack_by_prefix
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Secret
 from flota.v1.types_pb2 import Annotations

@@ -9,12 +9,12 @@ from collections.abc import Collection, Iterable, Iterator
 
 from flota.manager.access.permissions import stack_of
 from flota.manager.store import Transaction
-from flota.model.stack_names import allows
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import placement_selects
 from flota.specs.services.replicas import max_replicas
+from flota.specs.stacks.stack_names import allows
 from flota.specs.syntax.units import format_cpus, format_size
+from flota.specs.task_states import is_terminal
 from flota.specs.volumes.writers import is_global
 from flota.stacks.difference import merged
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec

@@ -18,12 +18,12 @@ from google.protobuf.message import Message
 from flota.manager.access.permissions import is_admin, may_change, may_read_secret, stack_of
 from flota.manager.access.privileged_settings import has_own_host_access
 from flota.manager.store import ReadTables, Transaction
-from flota.model.message_parts import PartFinder
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import NEEDED, may_read_logs
 from flota.rpc.contract import methods
-from flota.specs import passwords
-from flota.specs.ownership import FINGERPRINT
+from flota.specs.access import passwords
+from flota.specs.access.ownership import FINGERPRINT
+from flota.specs.message_parts import PartFinder
 from flota.stacks.hidden_output import hide_output, quotes_output, stack_named_by
 from flota.stacks.hidden_values import HOLDERS, hide_values
 from flota.stacks.records import from_config, pack, unpack

@@ -9,11 +9,11 @@ from urllib.parse import urlsplit
 from flota.manager.access.permissions import acting_for, may_change, may_use, not_own, sharing_advice, stack_of
 from flota.manager.store import Transaction
 from flota.manager.store.versions import secret_in_effect
-from flota.model.routes.reverse_proxy import BY_SERVER_NAME, place_of
-from flota.model.routes.route_order import normal_path, rank
 from flota.rpc.auth.callers import Caller
 from flota.specs.routing.catalog import can_be_asked
 from flota.specs.routing.middlewares import list_items
+from flota.specs.routing.reverse_proxy import BY_SERVER_NAME, place_of
+from flota.specs.routing.route_order import normal_path, rank
 from flota.specs.rules.routes import route_key
 from flota.specs.syntax.traefik import is_enabled, sections, traefik_labels
 from flota.v1.objects_pb2 import Service

@@ -20,9 +20,9 @@ from flota.manager.access.permissions import (
 )
 from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
-from flota.model.networks.network_options import DEFAULT_NETWORK
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import PermissionDenied
+from flota.specs.networks.network_options import DEFAULT_NETWORK
 from flota.v1.objects_pb2 import Config, Network, Secret
 from flota.v1.specs_pb2 import ServiceSpec
 

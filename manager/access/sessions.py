@@ -14,13 +14,13 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from flota.manager.access import user_certificates
 from flota.manager.access.owners import current_rights
 from flota.manager.ca.service import roots_of
-from flota.manager.clock import SystemClock, WallClock, seconds, timestamp
+from flota.manager.clocks.clock import SystemClock, WallClock, seconds, timestamp
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.contract import methods
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.rpc.handler_runner import Audit
-from flota.specs.dashboard import CHALLENGE, challenge_of, host_of, invitation_url, name_refusal, rights_of
+from flota.specs.access.dashboard import CHALLENGE, challenge_of, host_of, invitation_url, name_refusal, rights_of
 from flota.v1 import sessions_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster

@@ -7,8 +7,8 @@ spec is checked rather than the service's, because an older task keeps the setti
 from flota.manager.access.permissions import acting_for, check_stack, is_admin, needs_role, stack_of
 from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
-from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller
+from flota.specs.task_states import task_name
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec
 

@@ -14,12 +14,12 @@ from flota.manager.access.permissions import (
     stack_of,
 )
 from flota.manager.store import Transaction
-from flota.model.networks.node_ports import NODE_PORTS
-from flota.model.networks.node_reach import TUNNEL_PORT, has_tunnels, is_plain
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
-from flota.specs.dashboard import host_of
-from flota.specs.enum_names import word
+from flota.specs.access.dashboard import host_of
+from flota.specs.messages.enum_names import word
+from flota.specs.networks.node_ports import NODE_PORTS
+from flota.specs.networks.node_reach import TUNNEL_PORT, has_tunnels, is_plain
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, PortConfig
 

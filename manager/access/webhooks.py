@@ -5,10 +5,10 @@ A webhook acts with its creator's rights. It is removed when its creator or its 
 
 from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.store import Transaction
-from flota.model.stack_records import RECORD
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import NotFound
-from flota.specs.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
+from flota.specs.access.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
+from flota.specs.stacks.stack_records import RECORD
 from flota.v1.types_pb2 import Annotations
 
 

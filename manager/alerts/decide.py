@@ -13,10 +13,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from flota.manager.alerts.conditions import Condition
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.controllers.notifications.deploys import Deploy, announce
 from flota.manager.controllers.notifications.outbox import is_due_again, one_line, post
-from flota.specs.notifications import is_pager, is_subscribed
+from flota.specs.messages.notifications import is_pager, is_subscribed
 from flota.v1.notifications_pb2 import Alert, Notice, Notifier
 
 # Seconds for which a condition must be absent to be resolved, so that a flapping condition is one alert.

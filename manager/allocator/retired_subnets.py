@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from ipaddress import ip_network
 
 from flota.manager.store import ReadTables
-from flota.model.networks.address_ranges import collapsed, parsed
+from flota.specs.networks.address_ranges import collapsed, parsed
 from flota.v1.objects_pb2 import Network
 
 

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator
 
 from flota.manager.ipam.networks import Networks
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.networks.network_options import keeps_address
-from flota.model.task_states import REPLICAS, is_terminal
+from flota.specs.networks.network_options import keeps_address
 from flota.specs.services.replicas import replicas_of
+from flota.specs.task_states import REPLICAS, is_terminal
 from flota.v1.objects_pb2 import Service, SlotAddresses, Task
 from flota.v1.types_pb2 import NetworkAttachmentConfig, NodeState
 

@@ -19,10 +19,10 @@ import structlog
 from flota.manager.ca.certificates import create_root, cross_sign
 from flota.manager.ca.external_root import given_root
 from flota.manager.store import Store, Transaction
-from flota.model.ids import new_id
 from flota.rpc.auth import x509_facts
 from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.errors import InvalidArgument
+from flota.specs.ids import new_id
 from flota.v1.objects_pb2 import Certificate, Node, RootCa, RootRotation
 from flota.v1.specs_pb2 import CaConfig
 

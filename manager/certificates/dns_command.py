@@ -12,7 +12,7 @@ import os
 from collections.abc import Mapping
 
 from flota.base.processes import programs
-from flota.model.text_files import key_values
+from flota.specs.syntax.text_files import key_values
 
 # The command's timeout in seconds. DNS providers are slow.
 LIMIT = 300.0

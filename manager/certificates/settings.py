@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from flota.manager.certificates.dns_command import variables
 from flota.manager.store import Store
 from flota.manager.store.versions import secret_in_effect, secrets_for
-from flota.model.routes.reverse_proxy import DNS, EAB, PURPOSE
 from flota.rpc.errors import InvalidArgument
+from flota.specs.routing.reverse_proxy import DNS, EAB, PURPOSE
 from flota.specs.sort_keys import creation_order
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from flota.base.files.format_versions import release
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.store.schema import word_of
 from flota.rpc.backups import write_backup

@@ -10,15 +10,15 @@ from typing import Any, Protocol
 
 from google.protobuf.message import Message
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.operations.operation import Operation, Operations, commit
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store, Transaction
-from flota.model.ids import new_id
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, InvalidArgument, NoLeader
 from flota.rpc.idempotency import id_for
 from flota.rpc.staleness import mark_stale, why_stale
+from flota.specs.ids import new_id
 from flota.v1 import control_pb2_grpc
 from flota.v1.objects_pb2 import NodeUsage
 

@@ -7,24 +7,24 @@ from ipaddress import ip_interface
 from typing import Any
 
 from flota.manager.access.audit import describing
-from flota.manager.bootstrap import default_spec
 from flota.manager.ca import rotation
+from flota.manager.cluster.bootstrap import default_spec
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.floating_addresses.leases import fits
-from flota.manager.operations.dashboard import admit_dashboard
+from flota.manager.operations.admission.spec_limits import check_log_patterns
+from flota.manager.operations.images.signatures import check_required
+from flota.manager.operations.networks.subnets import change_subnets
+from flota.manager.operations.networks.tunnels import check_tunnels
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_cluster_spec
-from flota.manager.operations.signatures import check_required
-from flota.manager.operations.spec_limits import check_log_patterns
-from flota.manager.operations.subnets import change_subnets
-from flota.manager.operations.tunnels import check_tunnels
+from flota.manager.operations.swarm.dashboard import admit_dashboard
 from flota.manager.store import Transaction
-from flota.model import features
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unsupported
+from flota.specs import features
 from flota.specs.networks.firewall_exemptions import end_exemption
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.v1.control_pb2 import (
     GetClusterRequest,
     GetClusterResponse,

@@ -11,7 +11,10 @@ from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import shared_volumes
 from flota.manager.homes.preflight import external_volumes
-from flota.manager.operations import Operation, networks, secrets_and_configs, services
+from flota.manager.operations import Operation
+from flota.manager.operations.networks import networks
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, PermissionDenied

@@ -9,7 +9,7 @@ from itertools import batched
 from typing import Any
 
 from flota.manager.access.permissions import check_stack, may_change, stack_of
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.control.problems import ProblemCalls
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.eligibility.demand import Demand
@@ -24,7 +24,7 @@ from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of
 from flota.manager.scheduler.shared_fate import ABOVE_TOLERANCE
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
-from flota.specs.notifications import alerts_about
+from flota.specs.messages.notifications import alerts_about
 from flota.specs.rollout.slots import is_global
 from flota.specs.sort_keys import creation_order
 from flota.v1.control_pb2 import (

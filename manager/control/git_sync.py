@@ -4,13 +4,13 @@ import copy
 from typing import Any
 
 from flota.integrations.git import GitError
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.control.webhook_signatures import is_signed
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.repository import queue_of
 from flota.manager.controllers.stacks.planning import check_name
-from flota.manager.operations import git_sync
+from flota.manager.operations.swarm import git_sync
 from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported

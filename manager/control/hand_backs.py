@@ -7,7 +7,7 @@ from flota.manager.access.permissions import may_change
 from flota.manager.operations.operation import Operations
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes import hand_backs
 from flota.v1.objects_pb2 import Node
 

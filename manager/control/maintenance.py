@@ -11,11 +11,10 @@ from flota.manager.homes.placement import homes, maintenance
 from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.model.tasks import is_active
 from flota.manager.store import ReadTables, Transaction
-from flota.model.command_lines import shell_words
-from flota.model.task_states import is_one_off, is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.limits import MAX_TASKS
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, is_down, was_assigned
 from flota.specs.rollout.monitoring import is_expected_to_crash
 from flota.specs.rollout.slots import is_global, name_of
@@ -23,6 +22,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job, task_order
 from flota.specs.services.task_names import splits_of
 from flota.specs.services.task_templates import example_task, expand, slice_ends_in
+from flota.specs.task_states import is_one_off, is_terminal
 from flota.specs.volumes.writers import is_only_writer, is_slot_storage, is_written_storage, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
 from flota.v1.types_pb2 import Mount

@@ -3,9 +3,9 @@
 from typing import Any
 
 from flota.manager.control.base import ControlBase, spec_of
-from flota.manager.operations.address_capacity import use_of
 from flota.manager.operations.lookup import candidates, find, matching
-from flota.manager.operations.networks import create_network, remove_network
+from flota.manager.operations.networks.address_capacity import use_of
+from flota.manager.operations.networks.networks import create_network, remove_network
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,
     CreateNetworkResponse,

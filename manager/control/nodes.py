@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from flota.manager.access.audit import describing
-from flota.manager.availability import is_restarting, runs_without_daemon, set_spec
 from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
 from flota.manager.findings import nodes as node_findings
@@ -20,11 +19,12 @@ from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_annotations
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after, may_have_started
 from flota.manager.raft.interface import MemberStatus
+from flota.manager.reports.availability import is_restarting, runs_without_daemon, set_spec
 from flota.manager.store import Transaction
-from flota.model import features
-from flota.model.error_reasons import Reason
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs import features
 from flota.specs.findings import to_message
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.volumes.copies import lease_of
 from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes
 from flota.v1.control_pb2 import (

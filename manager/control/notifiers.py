@@ -6,9 +6,9 @@ from typing import Any
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.notifications import delivery
 from flota.manager.controllers.notifications.outbox import after_test, messages_for_test
-from flota.manager.operations import notifiers
+from flota.manager.operations.swarm import notifiers
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
-from flota.specs.notifications import HEARTBEAT
+from flota.specs.messages.notifications import HEARTBEAT
 from flota.v1.notifications_pb2 import (
     CreateNotifierRequest,
     CreateNotifierResponse,

@@ -11,29 +11,29 @@ from typing import Any
 from flota.manager.access.image_rights import check_images, limit_images
 from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.access.task_rights import check_entry
-from flota.manager.availability import availability
 from flota.manager.control import maintenance
 from flota.manager.control.base import ControlBase
 from flota.manager.homes.placement.homes import follows_volumes, has_run, local_volumes, mounting
 from flota.manager.homes.placement.image_volumes import unshared_paths
 from flota.manager.nodecalls.task_lookup import resolver_of, running_task
+from flota.manager.operations.images.registries import check_registry_allowed
+from flota.manager.operations.images.registry_logins import login_for
+from flota.manager.operations.images.signatures import check_signed
 from flota.manager.operations.operation import Operation
-from flota.manager.operations.registries import check_registry_allowed
-from flota.manager.operations.registry_logins import login_for
 from flota.manager.operations.rules import check_container, check_image
-from flota.manager.operations.signatures import check_signed
 from flota.manager.orchestrator.model.tasks import is_node_ready, leave_image_volumes_out, make_command, new_task
 from flota.manager.orchestrator.modes import one_offs
+from flota.manager.reports.availability import availability
 from flota.manager.store import Transaction, tasks_of
-from flota.model import log_drivers
-from flota.model.command_lines import shell_words
-from flota.model.error_reasons import Reason
-from flota.model.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from flota.specs.constraints import constraints_hold
+from flota.specs.logs import log_drivers
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
 from flota.specs.volumes.writers import is_global, lasting_volumes, written_alone
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse, ProcessOptions
 from flota.v1.objects_pb2 import Service, Task

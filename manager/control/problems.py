@@ -6,9 +6,9 @@ from functools import cached_property
 from typing import Any
 
 from flota.manager.access.permissions import is_admin
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.control.base import ControlBase
-from flota.manager.operations import acknowledgements
+from flota.manager.operations.swarm import acknowledgements
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.history import is_expired
 from flota.manager.problems.loop import Problems
@@ -17,7 +17,7 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.rpc.staleness import AS_ASKED, why_stale
 from flota.specs.errors import did_you_mean
-from flota.specs.problems import is_advice, may_see, no_leader
+from flota.specs.messages.problems import is_advice, may_see, no_leader
 from flota.v1.control_pb2 import GetSlowDisksRequest, GetSlowDisksResponse, ListProblemsRequest, ListProblemsResponse
 from flota.v1.problems_pb2 import (
     AcknowledgeProblemsRequest,

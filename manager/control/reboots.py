@@ -9,11 +9,11 @@ from flota.manager.findings.reboots import checks
 from flota.manager.findings.reboots.plan import plan_drain, plan_reboot
 from flota.manager.operations.lookup import find
 from flota.manager.store import Transaction
-from flota.model.command_lines import shell_words
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.findings import to_message
-from flota.specs.node_names import node_name
-from flota.specs.reboots import DEFAULT_TIMEOUT, is_expected_back, is_pending
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
+from flota.specs.nodes.reboots import DEFAULT_TIMEOUT, is_expected_back, is_pending
 from flota.specs.recovery import is_isolated
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import (

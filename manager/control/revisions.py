@@ -4,7 +4,7 @@ from typing import Any
 
 from flota.manager.control.base import ControlBase
 from flota.manager.operations.lookup import find
-from flota.manager.operations.revisions import append
+from flota.manager.operations.services.revisions import append
 from flota.v1.control_pb2 import GetServiceHistoryRequest, GetServiceHistoryResponse
 from flota.v1.objects_pb2 import ServiceHistory
 

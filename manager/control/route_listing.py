@@ -5,15 +5,15 @@ from typing import Any
 
 from flota.manager.access.permissions import check_stack, may_change, stack_of
 from flota.manager.certificates.settings import settings_of
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.acme.expiry import listed
 from flota.manager.controllers.acme.records import request_attempt, routing_services
 from flota.manager.operations import Operation
-from flota.manager.operations.routes import catalog_of
+from flota.manager.operations.admission.routes import catalog_of
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.specs.dashboard import as_service
+from flota.specs.access.dashboard import as_service
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
 from flota.specs.syntax.traefik import traefik_labels
 from flota.v1.control_pb2 import (

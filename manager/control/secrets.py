@@ -6,7 +6,14 @@ from flota.manager.access.redaction import shown
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.controllers.stacks import history
 from flota.manager.operations.lookup import candidates, find, matching
-from flota.manager.operations.secrets_and_configs import CONFIG, SECRET, Kind, create_file, relabel_file, remove_file
+from flota.manager.operations.secrets.secrets_and_configs import (
+    CONFIG,
+    SECRET,
+    Kind,
+    create_file,
+    relabel_file,
+    remove_file,
+)
 from flota.manager.store.versions import current_version
 from flota.rpc.errors import NotFound
 from flota.v1 import control_pb2 as api

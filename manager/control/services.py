@@ -14,13 +14,14 @@ from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.data import ended_files
 from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import shared_volumes
-from flota.manager.operations import Operation, runs, services, update_controls
-from flota.manager.operations.git_sync import note_service_rollback
-from flota.manager.operations.image_volumes import keep_one_replica
+from flota.manager.operations import Operation
+from flota.manager.operations.admission.image_volumes import keep_one_replica
+from flota.manager.operations.images.registry_logins import ignored_login, stored_login
 from flota.manager.operations.lookup import candidates, find
-from flota.manager.operations.registry_logins import ignored_login, stored_login
-from flota.manager.operations.revisions import revision_of, rollback_warnings
-from flota.manager.operations.statuses import status_of
+from flota.manager.operations.services import runs, services, update_controls
+from flota.manager.operations.services.revisions import revision_of, rollback_warnings
+from flota.manager.operations.services.statuses import status_of
+from flota.manager.operations.swarm.git_sync import note_service_rollback
 from flota.manager.problems.rules.jobs import failed_dependency
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller

@@ -11,13 +11,13 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
-from flota.manager.clock import seconds
-from flota.manager.operations import update_status
-from flota.model.task_states import is_replica, is_wanted
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.updates import update_status
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_unschedulable
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.replicas import cpu_base, replicas_of, within_bounds
 from flota.specs.services.service_tasks import is_asleep
+from flota.specs.task_states import is_replica, is_wanted
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import UpdateStatus
 

@@ -16,8 +16,8 @@ import structlog
 from flota.base.timer_alignment import aligned
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store, Transaction
-from flota.model.features import LEVEL
 from flota.rpc.errors import FlotaError
+from flota.specs.features import LEVEL
 
 _log = structlog.get_logger("features")
 _EVERY = 1.0

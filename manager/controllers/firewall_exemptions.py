@@ -12,14 +12,14 @@ from functools import partial
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from flota.manager.clocks.time_slicing import result_of
 from flota.manager.store import Store, Transaction, WatchClosed, tasks_of
-from flota.manager.time_slicing import result_of
-from flota.model.networks.node_ports import TCP
-from flota.model.networks.port_ranges import host_mode_ports, port_ranges
-from flota.model.routes.reverse_proxy import PORTS
-from flota.model.task_states import REPLICAS
-from flota.specs.dashboard import as_service
+from flota.specs.access.dashboard import as_service
 from flota.specs.networks.firewall_exemptions import PROXY, owner_of
+from flota.specs.networks.node_ports import TCP
+from flota.specs.networks.port_ranges import host_mode_ports, port_ranges
+from flota.specs.routing.reverse_proxy import PORTS
+from flota.specs.task_states import REPLICAS
 from flota.v1.objects_pb2 import FirewallExemptions, Service
 from flota.v1.types_pb2 import PortConfig
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import structlog
 
-from flota.manager.availability import LEADER_FOUND_WITHIN
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
 from flota.manager.controllers import autoscaling
-from flota.manager.operations.load import add_requests, set_scale
+from flota.manager.loops.watch_loop import WatchLoop
+from flota.manager.operations.updates.load import add_requests, set_scale
+from flota.manager.reports.availability import LEADER_FOUND_WITHIN
 from flota.manager.store import Event, Store, StoreError
-from flota.manager.watch_loop import WatchLoop
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.rollout import canaries

@@ -12,17 +12,17 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from flota.base.background import cancel
-from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock, timestamp
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.clocks.clock import Clock, timestamp
+from flota.manager.loops.keyed_controller import KeyedController
+from flota.manager.loops.watch_loop import RETRY_DELAY
 from flota.manager.nodecalls import NodeCalls
-from flota.manager.operations.decision_log import UPDATE, note
-from flota.manager.operations.update_status import is_under_way
+from flota.manager.operations.changes import Group, commit
+from flota.manager.operations.updates.decision_log import UPDATE, note
+from flota.manager.operations.updates.update_status import is_under_way
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.update import prefetch
 from flota.manager.store import Event, Store
-from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
 from flota.specs.services.task_images import images_of, images_on
 from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse

@@ -17,7 +17,7 @@ import structlog
 from flota.base import conditions
 from flota.base.conditions import RETRY_TTL, Code
 from flota.manager.store import Store, Transaction
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Certificate, Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 

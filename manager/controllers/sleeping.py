@@ -12,14 +12,14 @@ from typing import Any
 
 import structlog
 
-from flota.manager.clock import Clock, seconds
-from flota.manager.operations.sleep import put_to_sleep, wake
+from flota.manager.clocks.clock import Clock, seconds
+from flota.manager.loops.watch_loop import RETRY_DELAY, WatchLoop
+from flota.manager.operations.services.sleep import put_to_sleep, wake
 from flota.manager.store import Event, ReadTables, Store, StoreError, tasks_of
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.model.routes.reverse_proxy import report_interval
-from flota.model.task_states import ORCHESTRATED
 from flota.rpc.errors import FlotaError, Unavailable
+from flota.specs.routing.reverse_proxy import report_interval
 from flota.specs.services.service_tasks import is_idle
+from flota.specs.task_states import ORCHESTRATED
 from flota.v1.dispatcher_pb2 import ReportRequestsRequest, ReportRequestsResponse
 from flota.v1.dispatcher_pb2_grpc import SleepingServicesServicer
 from flota.v1.objects_pb2 import Service

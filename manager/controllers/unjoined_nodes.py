@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 import structlog
 
 from flota.manager.ca.service import refusing
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
 from flota.manager.controllers.roles import Membership
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store, Transaction

@@ -18,7 +18,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import Enum
 from typing import NamedTuple
 
-from flota.manager.confirmations import is_asked
 from flota.manager.dispatcher.holds import Holds
 from flota.manager.dispatcher.networks.backends import Backends
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
@@ -40,14 +39,15 @@ from flota.manager.dispatcher.networks.reverse_proxies import ReverseProxies
 from flota.manager.dispatcher.networks.tunnel_isolation import NodesApart
 from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.dispatcher.routing_mesh import RoutingMesh
+from flota.manager.reports.confirmations import is_asked
 from flota.manager.store import Event, ReadTables
-from flota.model.networks.network_options import PREDEFINED, is_encrypted
-from flota.model.networks.target_ports import has_same_target_ports
-from flota.model.task_states import is_presumed_lost, is_ready, is_replica
-from flota.specs.dashboard import as_service
+from flota.specs.access.dashboard import as_service
+from flota.specs.networks.network_options import PREDEFINED, is_encrypted
 from flota.specs.networks.required_tunnels import standing_of
+from flota.specs.networks.target_ports import has_same_target_ports
 from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, predates_boot
 from flota.specs.services.task_images import for_node
+from flota.specs.task_states import is_presumed_lost, is_ready, is_replica
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction

@@ -7,12 +7,12 @@ allocator, and is a peer for all nodes on the network. It terminates when its no
 import copy
 import ipaddress
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.store import Transaction
-from flota.model.error_reasons import Reason
-from flota.model.ids import new_id
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.ids import new_id
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.task_states import is_terminal
 from flota.v1.dispatcher_pb2 import AttachNetworkRequest
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import TaskState

@@ -7,7 +7,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.dispatcher.images.grants import is_granted
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.needed import NeededImages, raise_checkpoint

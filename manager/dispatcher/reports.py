@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from google.protobuf.duration_pb2 import Duration
 
 from flota.base.background import cancel
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.rpc.errors import FlotaError, InvalidArgument, status_of
 from flota.v1.dispatcher_pb2 import (
     ConfirmAssignmentsRequest,

@@ -14,12 +14,12 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.conditions import limited
 from flota.manager.store.tables import Reader
-from flota.model.networks.address_ranges import MAX_RANGES, parsed
-from flota.model.networks.network_devices import MAX_DEVICES
-from flota.model.networks.node_addresses import MAX_KEYS, is_tunnel_key, node_address
-from flota.model.networks.node_ports import MAX_BYPASSED_RANGES, MAX_LISTENERS
-from flota.model.networks.node_reach import MAX_UNREACHED, is_private
-from flota.model.plain_text import plain
+from flota.specs.messages.plain_text import plain
+from flota.specs.networks.address_ranges import MAX_RANGES, parsed
+from flota.specs.networks.network_devices import MAX_DEVICES
+from flota.specs.networks.node_addresses import MAX_KEYS, is_tunnel_key, node_address
+from flota.specs.networks.node_ports import MAX_BYPASSED_RANGES, MAX_LISTENERS
+from flota.specs.networks.node_reach import MAX_UNREACHED, is_private
 from flota.specs.rollout.lifecycle import is_down
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
 from flota.v1.types_pb2 import Volume

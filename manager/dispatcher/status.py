@@ -13,15 +13,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from flota.base.background import wait_at_most
-from flota.manager.clock import Clock, seconds, timestamp
-from flota.manager.confirmations import is_asked, note_answer
+from flota.manager.clocks.clock import Clock, seconds, timestamp
 from flota.manager.dispatcher.metrics import COMMIT, START, UPDATES
 from flota.manager.dispatcher.sanitizing import bound
+from flota.manager.reports.confirmations import is_asked, note_answer
+from flota.manager.reports.task_status import note_download, note_start
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, Transaction
-from flota.manager.task_status import note_download, note_start
-from flota.model.task_states import is_presumed_lost, may_advance, short_name
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, Unavailable
 from flota.specs.rollout.lifecycle import predates_boot
+from flota.specs.task_states import is_presumed_lost, may_advance, short_name
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
 from flota.v1.types_pb2 import TaskState, TaskStatus
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.nodes import NodeSet
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_replica, is_wanted
 from flota.specs.constraints import Affinity, affinities_of
 from flota.specs.services.service_tasks import is_asleep, is_job
+from flota.specs.task_states import is_replica, is_wanted
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 

@@ -2,11 +2,11 @@
 
 from typing import NamedTuple
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.eligibility.demand import Demand, version_of
-from flota.model.task_states import is_one_off, is_terminal
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.task_states import is_one_off, is_terminal
 from flota.v1.objects_pb2 import Task
 
 # Seconds for which a failure counts (SwarmKit's monitorFailures).

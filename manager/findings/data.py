@@ -9,15 +9,15 @@ from flota.manager.findings.change import Change
 from flota.manager.homes.placement import bind_homes, image_volumes
 from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
-from flota.manager.operations.image_volumes import paths_with_own_files
+from flota.manager.operations.admission.image_volumes import paths_with_own_files
 from flota.manager.store import ReadTables
-from flota.model.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
-from flota.model.task_states import is_replica
+from flota.specs.access.passwords import hidden
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
-from flota.specs.node_names import node_name
-from flota.specs.passwords import hidden
+from flota.specs.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import is_replica
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import (

@@ -6,15 +6,15 @@ from functools import partial
 
 from flota.manager.allocator.ports import DYNAMIC_PORTS
 from flota.manager.store import Transaction
-from flota.model.networks.network_options import HOST
-from flota.model.networks.node_ports import DYNAMIC_HOST_PORTS
-from flota.model.networks.port_ranges import PortRange
-from flota.model.routes.reverse_proxy import PORTS
 from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.findings import PORT_CLOSED, Finding
 from flota.specs.networks.firewall_exemptions import PROXY, exempt_owners, owner_of
 from flota.specs.networks.firewalls import DeniedPorts, bypassing, closed, has_firewall, tcp_port, whole_ranges
+from flota.specs.networks.network_options import HOST
+from flota.specs.networks.node_ports import DYNAMIC_HOST_PORTS
 from flota.specs.networks.port_conflicts import ingress_ports
+from flota.specs.networks.port_ranges import PortRange
+from flota.specs.routing.reverse_proxy import PORTS
 from flota.v1.objects_pb2 import Cluster, Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 

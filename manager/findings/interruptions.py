@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 from flota.manager.homes.placement.image_volumes import holder_of, paths_at_risk
 from flota.manager.store import ReadTables
-from flota.model.networks.port_ranges import first_ports
-from flota.model.task_states import is_replica
 from flota.specs.defaults import mode_of
 from flota.specs.findings import Finding, Severity
+from flota.specs.networks.port_ranges import first_ports
 from flota.specs.rollout import updates
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_another, is_job
+from flota.specs.task_states import is_replica
 from flota.specs.volumes.writers import starts_first, written_storage
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import PortConfig, TaskState

@@ -4,7 +4,7 @@ import asyncio
 import copy
 from collections.abc import Iterable, Iterator
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.eligibility.eligibility import next_task, why_excluded
 from flota.manager.findings import data, drain_sources, interruptions, task_files
 from flota.manager.findings.failures import checking
@@ -13,10 +13,10 @@ from flota.manager.findings.reboots.plan import plan_drain
 from flota.manager.homes.placement import image_volumes
 from flota.manager.homes.preflight.bind_sources import CheckTask
 from flota.manager.store import Store
-from flota.model.task_states import is_replica, is_wanted
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity, by_severity
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
+from flota.specs.task_states import is_replica, is_wanted
 from flota.specs.volumes.swaps import summarized, swapped_volumes
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, PlannedTask

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from random import Random
 
+from flota.manager.clocks.time_slicing import go_through
 from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.eligibility import eligible_nodes
 from flota.manager.eligibility.filters import explain
@@ -13,16 +14,15 @@ from flota.manager.orchestrator.model.tasks import new_task
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.placement import Group
 from flota.manager.store import Transaction
-from flota.manager.time_slicing import go_through
-from flota.model.networks.port_ranges import first_ports
-from flota.model.task_states import is_replica, is_wanted
 from flota.specs.constraints import affinities_of
 from flota.specs.findings import Finding
 from flota.specs.limits import DEFAULT_REPLICAS_PER_NODE
-from flota.specs.node_names import node_name
+from flota.specs.networks.port_ranges import first_ports
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rules.task import unmeetable
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
+from flota.specs.task_states import is_replica, is_wanted
 from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeAvailability, NodeState, PortConfig, TaskState

@@ -4,16 +4,16 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 
-from flota.manager.operations.routes import catalog_of
+from flota.manager.operations.admission.routes import catalog_of
 from flota.manager.store import Transaction
 from flota.manager.store.references import HOST, INDEX
 from flota.manager.store.versions import secrets_for
-from flota.model.routes.certified_hosts import is_internal
-from flota.model.routes.reverse_proxy import BY_SERVER_NAME, CERTIFICATE, ISSUER, PURPOSE
 from flota.rpc.auth.site_certificates import summary, wildcard_of
 from flota.specs.findings import Finding, Severity
+from flota.specs.routing.certified_hosts import is_internal
 from flota.specs.routing.matching import overridden_protocol
 from flota.specs.routing.resolving import resolve
+from flota.specs.routing.reverse_proxy import BY_SERVER_NAME, CERTIFICATE, ISSUER, PURPOSE
 from flota.v1.objects_pb2 import Cluster, Service
 from flota.v1.routes_pb2 import HttpRoute
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from flota.manager.operations.in_use import described, routes_needing
 from flota.manager.store import Store, Transaction
 from flota.manager.store.versions import current_version, secrets_for, table_of
-from flota.model.routes.reverse_proxy import CERTIFICATE
 from flota.specs.findings import Finding
+from flota.specs.routing.reverse_proxy import CERTIFICATE
 from flota.specs.services.secret_variables import find_secret, secrets_in
 from flota.specs.versions import KINDS, full_name, name_of, named_by
 from flota.v1.specs_pb2 import ServiceSpec

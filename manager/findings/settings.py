@@ -4,21 +4,21 @@ import asyncio
 from collections.abc import Iterator, Sequence
 
 from flota.manager.eligibility.demand import BINPACK, fills_nodes
+from flota.manager.eligibility.quorums import apparent_quorums
 from flota.manager.findings.route_hosts import of_hosts
 from flota.manager.homes.preflight.forecast import listed
-from flota.manager.operations.address_capacity import too_small
-from flota.manager.operations.routes import on_proxy_ports, resolution_warnings, route_warnings
-from flota.manager.quorums import apparent_quorums
+from flota.manager.operations.admission.routes import on_proxy_ports, resolution_warnings, route_warnings
+from flota.manager.operations.networks.address_capacity import too_small
 from flota.manager.store import Transaction
-from flota.model.networks.network_options import HOST, STABLE_ADDRESS_OPTION
-from flota.model.networks.network_policy import adds_net_admin
 from flota.specs.constraints import node_fits, placement_selects
 from flota.specs.findings import PORT_HELD_BY_DOCKER, Finding, Severity
+from flota.specs.networks.network_options import HOST, STABLE_ADDRESS_OPTION
+from flota.specs.networks.network_policy import adds_net_admin
 from flota.specs.networks.policy import policy_warnings
 from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_held_by_one_docker, port_conflicts
 from flota.specs.rules.task import is_spread_label, unmeetable
-from flota.specs.schedules import schedule_warnings
 from flota.specs.services.quorums import declared_quorum
+from flota.specs.services.schedules import schedule_warnings
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket

@@ -3,12 +3,12 @@
 from collections.abc import Iterator, Sequence
 
 from flota.manager.findings.change import Change
-from flota.manager.operations.routes import catalog_of
+from flota.manager.operations.admission.routes import catalog_of
 from flota.manager.store import Transaction
+from flota.specs.access.sharing import shared_with
 from flota.specs.findings import Finding
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
-from flota.specs.sharing import shared_with
 from flota.specs.versions import File, full_name, kind_of
 from flota.v1.objects_pb2 import Config, Secret, Service
 

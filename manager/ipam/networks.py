@@ -16,9 +16,9 @@ import ipaddress
 from collections.abc import Iterable
 
 from flota.manager.ipam.addresses import Exhausted, Numbers, Subnet, Taken
-from flota.model.networks.address_ranges import first_free, parsed
-from flota.model.networks.network_options import is_in_lan
-from flota.model.networks.node_reach import OWN_RANGE_IPV6
+from flota.specs.networks.address_ranges import first_free, parsed
+from flota.specs.networks.network_options import is_in_lan
+from flota.specs.networks.node_reach import OWN_RANGE_IPV6
 from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, IPV6_LENGTH, Pools
 from flota.v1.objects_pb2 import Network
 from flota.v1.types_pb2 import IpamConfig

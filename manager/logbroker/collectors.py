@@ -5,8 +5,8 @@ from urllib.parse import urlsplit
 
 from flota.manager.orchestrator.model.tasks import log_driver_of
 from flota.manager.store import Store
-from flota.model import log_drivers
-from flota.specs.ownership import queue_owner
+from flota.specs.access.ownership import queue_owner
+from flota.specs.logs import log_drivers
 from flota.v1.logs_pb2 import LogCollector
 
 _PUBLIC_PATHS = ("", "/loki/api/v1/push", "/api/prom/push")

@@ -1,13 +1,13 @@
 """Selects the tasks whose logs a subscriber wants. Pure."""
 
 from flota.manager.store import ReadTables
-from flota.model.command_lines import shell_words
-from flota.model.task_states import is_terminal
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import check_logs
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.specs.ownership import STACK
-from flota.specs.patterns import Pattern
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.syntax.patterns import Pattern
+from flota.specs.task_states import is_terminal
 from flota.v1.logs_pb2 import LogOptions, LogSelector, LogStream, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState

@@ -26,8 +26,8 @@ from flota.manager.logbroker.metrics import LINES
 from flota.manager.logbroker.missing_nodes import MissingNodes
 from flota.manager.logbroker.selection import Selection
 from flota.rpc.errors import FlotaError, NotFound
-from flota.specs.log_cursor import MAX_POSITIONS, LogCursor
-from flota.specs.log_lines import Line, data_of, pack, parts, time_of
+from flota.specs.logs.log_cursor import MAX_POSITIONS, LogCursor
+from flota.specs.logs.log_lines import Line, data_of, pack, parts, time_of
 from flota.v1.logs_pb2 import LogPosition, LogProgress, SubscribeLogsMessage, SubscribeLogsRequest, SubscriptionMessage
 
 # Approximate limits in bytes. MAX_WAITING applies to one node's buffer, _MAX_TOGETHER to all buffers of a subscriber,

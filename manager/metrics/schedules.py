@@ -2,7 +2,7 @@
 
 from prometheus_client import CollectorRegistry, Gauge
 
-from flota.specs.schedules import FAILURES, last_result
+from flota.specs.services.schedules import FAILURES, last_result
 from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Service
 

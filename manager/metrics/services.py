@@ -9,13 +9,13 @@ import asyncio
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
 from flota.base.wall_time import wall_time
-from flota.manager.availability import is_restarting
 from flota.manager.metrics.schedules import ScheduleMetrics
-from flota.manager.operations.statuses import status_of
+from flota.manager.operations.services.statuses import status_of
+from flota.manager.reports.availability import is_restarting
 from flota.manager.store import Store
 from flota.manager.store.schema import StoreObject
+from flota.specs.access.ownership import STACK
 from flota.specs.defaults import mode_of
-from flota.specs.ownership import STACK
 from flota.specs.services.replicas import tasks_to_run
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, UpdateStatus

@@ -15,7 +15,7 @@ from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from flota.base.wall_time import age_of, wall_time
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.acme.expiry import listed
 from flota.manager.store import Store, WatchClosed
 from flota.manager.store.schema import ANY_COPIED

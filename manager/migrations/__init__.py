@@ -12,8 +12,8 @@ from flota.manager.migrations.firewall_exemptions import record_exemptions
 from flota.manager.migrations.slice_meaning import record_slice_meanings
 from flota.manager.recovery.suspension import wait_while
 from flota.manager.store import Store
-from flota.model.features import OLDEST_LEVEL
 from flota.rpc.errors import TurnedAway
+from flota.specs.features import OLDEST_LEVEL
 from flota.v1.objects_pb2 import Cluster
 
 # Seconds for which a request waits for the migrations.

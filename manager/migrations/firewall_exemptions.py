@@ -2,10 +2,10 @@
 
 from functools import partial
 
+from flota.manager.clocks.time_slicing import result_of
 from flota.manager.controllers.firewall_exemptions import published_ports, set_exemptions
 from flota.manager.store import Store
-from flota.manager.time_slicing import result_of
-from flota.model import features
+from flota.specs import features
 from flota.v1.types_pb2 import NodeState
 
 

@@ -4,9 +4,9 @@ import copy
 from collections.abc import Generator
 from functools import partial
 
-from flota.manager.operations.slice_meaning import is_unrecorded
+from flota.manager.clocks.time_slicing import result_of
+from flota.manager.operations.admission.slice_meaning import is_unrecorded
 from flota.manager.store import Store, Transaction
-from flota.manager.time_slicing import result_of
 from flota.specs.services.slice_meaning import of_stored
 
 

@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 
 from flota.base.background import cancel
-from flota.manager.availability import is_restarting, runs_without_daemon
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.model.networks.node_addresses import node_address
-from flota.model.networks.node_ports import IMAGE_PORT
+from flota.manager.reports.availability import is_restarting, runs_without_daemon
 from flota.rpc.errors import FlotaError
+from flota.specs.networks.node_addresses import node_address
+from flota.specs.networks.node_ports import IMAGE_PORT
 from flota.v1.checks_pb2 import ProbeTasksRequest, ProbeTasksResponse
 from flota.v1.objects_pb2 import Node
 

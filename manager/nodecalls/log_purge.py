@@ -5,10 +5,10 @@ import asyncio
 from flota.manager.access.permissions import listed
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
-from flota.model.error_reasons import Reason
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied
-from flota.specs.node_names import node_name
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.nodes.node_names import node_name
 from flota.v1.logs_pb2 import LogSelector, PurgeLogsResponse, PurgeNodeLogsRequest
 from flota.v1.objects_pb2 import Node
 

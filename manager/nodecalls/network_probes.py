@@ -8,10 +8,10 @@ from flota.manager.dispatcher.networks.peers import endpoint_of, node_peer
 from flota.manager.dispatcher.networks.wan_nodes import vtep_of
 from flota.manager.ipam.networks import FIRST_VNI
 from flota.manager.store import ReadTables
-from flota.model.networks.network_options import ENCRYPTED_OPTION
-from flota.model.networks.node_reach import data_path_of, is_hidden, is_inside, requires_tunnels
-from flota.model.task_states import is_ready
+from flota.specs.networks.network_options import ENCRYPTED_OPTION
+from flota.specs.networks.node_reach import data_path_of, is_hidden, is_inside, requires_tunnels
 from flota.specs.networks.required_tunnels import are_apart
+from flota.specs.task_states import is_ready
 from flota.v1.checks_pb2 import CheckedPath, CheckedTrial, HeldTrial, HoldTrialRequest
 from flota.v1.objects_pb2 import Network, Node
 from flota.v1.types_pb2 import NodeTunnels

@@ -5,9 +5,9 @@ from collections import Counter
 
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
-from flota.model.task_states import task_name
 from flota.rpc.errors import FlotaError
 from flota.specs.networks.policy import enforced_allow_from, policy_warnings
+from flota.specs.task_states import task_name
 from flota.v1.checks_pb2 import ListRefusalsRequest, ListRefusalsResponse
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState

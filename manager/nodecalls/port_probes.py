@@ -4,13 +4,13 @@ from collections.abc import Collection, Iterator, Sequence
 
 from flota.manager.nodecalls.network_probes import is_open, may_probe
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.networks.node_ports import IMAGE_PORT, VOLUME_PORTS
-from flota.model.networks.node_reach import data_path_of
-from flota.model.routes.reverse_proxy import PORTS, THE_DOOR
-from flota.model.task_states import REPLICAS, is_ready
+from flota.specs.access.dashboard import as_service
 from flota.specs.constraints import node_fits
-from flota.specs.dashboard import as_service
 from flota.specs.networks.firewalls import closed, tcp_port
+from flota.specs.networks.node_ports import IMAGE_PORT, VOLUME_PORTS
+from flota.specs.networks.node_reach import data_path_of
+from flota.specs.routing.reverse_proxy import PORTS, THE_DOOR
+from flota.specs.task_states import REPLICAS, is_ready
 from flota.v1.checks_pb2 import CheckedPort
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.types_pb2 import NodeTunnels, PortConfig

@@ -5,14 +5,14 @@ flota/specs/services/task_names.py has the forms of names, and the order of pref
 
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.store import ReadTables
-from flota.model.command_lines import shell_words
-from flota.model.error_reasons import Reason
-from flota.model.task_states import is_ready, is_running, short_name, task_name
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.auth.rights import may_read_logs
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.messages.wording import readable
 from flota.specs.services.task_names import BadTaskName, Match, TaskResolver
-from flota.specs.wording import readable
+from flota.specs.task_states import is_ready, is_running, short_name, task_name
 from flota.stacks.hidden_output import stack_named_by, without_output
 from flota.v1.objects_pb2 import Task
 

@@ -1,8 +1,8 @@
 """Refuses growth while the leader's disk is full, to keep Raft's reserved space for changes that free space."""
 
 from flota.manager.store import Store, Transaction
-from flota.model.stack_records import is_record
 from flota.rpc.errors import ResourceExhausted
+from flota.specs.stacks.stack_records import is_record
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.store_pb2 import StoreAction
 

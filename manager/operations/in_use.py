@@ -24,17 +24,17 @@ from flota.manager.store.references import (
 )
 from flota.manager.store.schema import KINDS
 from flota.manager.store.versions import secret_in_effect, secrets_for
-from flota.model.command_lines import shell_words
-from flota.model.error_reasons import Reason
-from flota.model.routes.certified_hosts import is_internal
-from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
-from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.auth.site_certificates import summary, wildcard_of
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.dashboard import host_of
-from flota.specs.image_ownership import image_key
+from flota.specs.access.dashboard import host_of
+from flota.specs.images.image_ownership import image_key
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.routing.catalog import Catalog
+from flota.specs.routing.certified_hosts import is_internal
 from flota.specs.routing.resolving import resolve
+from flota.specs.routing.reverse_proxy import AUTHORITY, CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
+from flota.specs.task_states import is_replica, is_wanted
 from flota.specs.versions import (
     File,
     full_name,

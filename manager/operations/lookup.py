@@ -8,9 +8,9 @@ from collections.abc import Iterable
 
 from flota.manager.store import Reader
 from flota.manager.store.schema import StoreObject, kind_of
-from flota.model.task_states import slot_name
 from flota.rpc.errors import InvalidArgument, NotFound
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.task_states import slot_name
 from flota.v1.control_pb2 import ListFilters
 from flota.v1.objects_pb2 import Config, Network, Node, Secret, Service, Task
 

@@ -7,9 +7,9 @@ is stored.
 from flota.manager.operations.reference_locks import Claim
 from flota.manager.operations.rules import check_files
 from flota.manager.store import Transaction, View
-from flota.model.networks.network_options import BRIDGE, DEFAULT_NETWORK, PREDEFINED
-from flota.model.networks.port_ranges import first_ports
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.networks.network_options import BRIDGE, DEFAULT_NETWORK, PREDEFINED
+from flota.specs.networks.port_ranges import first_ports
 from flota.v1.objects_pb2 import Config, Network, Secret
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import FileTarget, PortConfig

@@ -7,7 +7,7 @@ from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.errors import NotSupported, SpecError
 from flota.specs.networks import subnets
 from flota.specs.rules import cluster, container, files, images, names, network, service
-from flota.specs.schedules import misread_schedule
+from flota.specs.services.schedules import misread_schedule
 from flota.specs.services.secret_variables import UNEXPANDED, find_secret, secrets_in_commands
 from flota.v1.specs_pb2 import ServiceSpec
 

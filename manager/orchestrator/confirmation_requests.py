@@ -1,14 +1,14 @@
 """Asks nodes to confirm that tasks are still running before a waiting client is told of success.
 
-See manager/confirmations.py.
+See manager/reports/confirmations.py.
 """
 
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from flota.manager.changes import Group, commit
-from flota.manager.confirmations import asked, is_asked, is_confirmed
+from flota.manager.operations.changes import Group, commit
+from flota.manager.reports.confirmations import asked, is_asked, is_confirmed
 from flota.manager.store import Store, WatchClosed
 from flota.rpc.errors import Unavailable
 from flota.specs.rollout.lifecycle import is_started_and_wanted

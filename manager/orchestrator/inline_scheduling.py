@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from flota.manager.allocator.loop import Allocator
-from flota.manager.changes import Group
+from flota.manager.operations.changes import Group
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.v1.objects_pb2 import Service, Task

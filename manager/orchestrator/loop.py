@@ -8,23 +8,23 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from random import Random
 
-from flota.manager.availability import LEADER_FOUND_WITHIN
-from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock
-from flota.manager.operations import update_status
+from flota.manager.clocks.clock import Clock
+from flota.manager.eligibility.quorums import peer_services
+from flota.manager.loops.timers import Timers
+from flota.manager.loops.watch_loop import RETRY_DELAY, WatchLoop
+from flota.manager.operations.changes import Group, commit
+from flota.manager.operations.updates import update_status
 from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import is_gone, is_news_for_tasks
 from flota.manager.orchestrator.readiness import task_ports
 from flota.manager.orchestrator.service_decision import decide
 from flota.manager.orchestrator.supervision.relocation_policy import has_leaving_task
-from flota.manager.quorums import peer_services
+from flota.manager.reports.availability import LEADER_FOUND_WITHIN
 from flota.manager.store import Event, Store
-from flota.manager.timers import Timers
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.model.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.specs.rollout.lifecycle import awaits_ports, classify
 from flota.specs.rollout.slots import is_global
+from flota.specs.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.specs.volumes.image_volumes import ending_volumes
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction

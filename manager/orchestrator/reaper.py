@@ -8,20 +8,20 @@ kept (`_still_needed`), so the limit never affects scheduling. Based on SwarmKit
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
-from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
+from flota.manager.clocks.time_slicing import do_at_once
 from flota.manager.eligibility.failures import FAILURES_COUNT_FOR
 from flota.manager.homes.placement import image_volumes
+from flota.manager.loops.watch_loop import RETRY_DELAY, WatchLoop
+from flota.manager.operations.changes import Group, commit
 from flota.manager.orchestrator.model.task_history import limit_for
 from flota.manager.orchestrator.moves.relocation import failed_to_move
 from flota.manager.orchestrator.update.verdicts import first_new_task
 from flota.manager.store import Event, ReadTables, Store
-from flota.manager.time_slicing import do_at_once
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.model.task_states import is_one_off, is_terminal
 from flota.specs.rollout.lifecycle import is_desired_to_run, was_assigned
 from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.specs.sort_keys import creation_order, slot_order
+from flota.specs.task_states import is_one_off, is_terminal
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import TaskState

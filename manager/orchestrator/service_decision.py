@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from flota.manager.changes import Group
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.homes.placement import image_volumes
-from flota.manager.operations import update_status
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates import update_status
 from flota.manager.orchestrator.model.decisions import Decision, Key, World
 from flota.manager.orchestrator.model.task_version import updated_in_place
 from flota.manager.orchestrator.modes import global_services, jobs, maintenance, one_offs, replicated, runs
@@ -21,10 +21,10 @@ from flota.manager.orchestrator.rollout import dependencies, gate, reruns
 from flota.manager.orchestrator.supervision.lost_nodes import returned
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.store import ReadTables
-from flota.model.task_states import ORCHESTRATED, is_replica, is_wanted, of_kinds
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import STOP, is_asleep, is_idle, is_job, is_outdated, is_scheduled, place_of
+from flota.specs.task_states import ORCHESTRATED, is_replica, is_wanted, of_kinds
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 

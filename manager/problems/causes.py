@@ -6,7 +6,7 @@ raises an alarm can be a cause, so a pending or acknowledged problem never hides
 
 from collections.abc import Iterator, Sequence
 
-from flota.specs.problems import is_advice, is_alarm
+from flota.specs.messages.problems import is_advice, is_alarm
 from flota.v1.problems_pb2 import Problem
 
 _MISSING_VOLUME = (

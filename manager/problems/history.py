@@ -11,9 +11,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.problems.tracker import RESOLVE_AFTER
-from flota.specs.problems import HISTORY_SECONDS, is_advice
+from flota.specs.messages.problems import HISTORY_SECONDS, is_advice
 from flota.v1.problems_pb2 import PastProblem, Problem
 
 MAX_ENDED = 2000

@@ -8,7 +8,8 @@ from functools import partial
 
 import structlog
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
+from flota.manager.loops.watch_loop import WatchLoop
 from flota.manager.problems import causes
 from flota.manager.problems.evaluator import SWEEP_INTERVAL, Evaluator
 from flota.manager.problems.history import HistoryUpdate
@@ -16,9 +17,8 @@ from flota.manager.problems.model import Facts, Undecided, View, each
 from flota.manager.problems.tracker import Tracker
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.store.schema import KINDS
-from flota.manager.watch_loop import WatchLoop
 from flota.rpc.errors import FlotaError
-from flota.specs.problems import by_urgency
+from flota.specs.messages.problems import by_urgency
 from flota.specs.services.service_tasks import is_idle
 from flota.v1.problems_pb2 import PastProblem, Problem
 

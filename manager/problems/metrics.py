@@ -7,7 +7,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from flota.manager.problems.loop import Problems
-from flota.specs.problems import severity_word, state_word
+from flota.specs.messages.problems import severity_word, state_word
 
 
 class ProblemMetrics(Collector):

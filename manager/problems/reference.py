@@ -5,7 +5,7 @@ from pathlib import Path
 
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import ADVICE, Code
-from flota.specs.problems import severity_word
+from flota.specs.messages.problems import severity_word
 from flota.v1.problems_pb2 import Problem
 
 _INTRODUCTION = """# Problem codes

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Finding, Subject, View
-from flota.specs.fixes import Fix
-from flota.specs.node_names import node_name
+from flota.specs.messages.fixes import Fix
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Node, NodeCondition, Service
 from flota.v1.types_pb2 import NodeState
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from flota.base.outages import RECORD_SUFFIX, Outages
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import CRITICAL, Finding
 from flota.manager.store.tables import Reader

@@ -20,9 +20,9 @@ from flota.manager.raft.progress import ProgressState
 from flota.manager.raft.quorum import has_quorum
 from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.transport import RaftTransport
-from flota.model.features import release_of
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, Unavailable
+from flota.specs.features import release_of
 from flota.v1.raft_pb2 import (
     ConfChange,
     ConfState,

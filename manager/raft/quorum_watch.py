@@ -22,7 +22,7 @@ from flota.manager.raft.log_writer import LogWriter
 from flota.manager.raft.quorum import has_quorum
 from flota.manager.raft.timings import NO_DELAYS, Timings
 from flota.manager.raft.transport import RaftTransport
-from flota.model.features import OLDEST_RELEASE
+from flota.specs.features import OLDEST_RELEASE
 from flota.v1.raft_pb2 import Member, MemberTimings
 
 _NEVER = float("-inf")

@@ -19,10 +19,10 @@ from flota.manager.raft.incoming_snapshot import IncomingSnapshot
 from flota.manager.raft.round_trips import RoundTrips
 from flota.manager.raft.snapshot_transfer import SnapshotInbox, TransferRefused
 from flota.manager.raft.timings import Timings
-from flota.model.features import OLDEST_LEVEL, OLDEST_RELEASE
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from flota.rpc.handler_runner import LARGEST_TAKEN
+from flota.specs.features import OLDEST_LEVEL, OLDEST_RELEASE
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.raft_pb2 import (
     Member,

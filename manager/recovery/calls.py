@@ -10,11 +10,11 @@ from typing import Any
 from google.protobuf.empty_pb2 import Empty
 
 from flota.base.background import to_the_end
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.homes.states import lineages
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations import Operations
-from flota.manager.operations.backup_targets import repository_of
+from flota.manager.operations.swarm.backup_targets import repository_of
 from flota.manager.recovery import drills, held_services, planning, replacements, reruns
 from flota.manager.recovery.placement import name_for, node_for
 from flota.manager.store import Transaction, WatchClosed
@@ -24,7 +24,7 @@ from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.rediscovery import common_serial
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.recovery import are_mounted_together, awaited_by, is_unfinished
 from flota.specs.volumes.writers import may_be_local
 from flota.v1 import backups_pb2_grpc

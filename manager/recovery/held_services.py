@@ -4,15 +4,15 @@ import copy
 from collections.abc import Collection
 from functools import partial
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.recovery.interrupted_runs import inherit_runs
 from flota.manager.store import ReadTables, Transaction
-from flota.model.networks.network_options import is_in_lan
+from flota.specs.networks.network_options import is_in_lan
 from flota.specs.recovery import DRILL_HOLD
-from flota.specs.reruns import awaited_volumes
 from flota.specs.services.image_names import local_references
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
+from flota.specs.stacks.reruns import awaited_volumes
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
 from flota.v1.objects_pb2 import Service
 from flota.v1.recovery_pb2 import LostVolume, Recovery

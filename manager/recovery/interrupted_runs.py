@@ -2,12 +2,12 @@
 
 import copy
 
-from flota.manager.clock import timestamp
-from flota.manager.operations import runs
+from flota.manager.clocks.clock import timestamp
+from flota.manager.operations.services import runs
 from flota.manager.store import Transaction
-from flota.model.task_states import RELEASE_SLOT, is_one_off, is_terminal
 from flota.specs.errors import BadValue
 from flota.specs.services.service_tasks import is_job, is_scheduled
+from flota.specs.task_states import RELEASE_SLOT, is_one_off, is_terminal
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.schedules_pb2 import JobRun

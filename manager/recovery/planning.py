@@ -4,8 +4,8 @@ import copy
 from collections.abc import Mapping
 
 from flota.manager.operations import Operation
-from flota.manager.operations.backup_targets import find_target, repository_of, set_target
-from flota.manager.operations.secrets_and_configs import SECRET, create_file
+from flota.manager.operations.secrets.secrets_and_configs import SECRET, create_file
+from flota.manager.operations.swarm.backup_targets import find_target, repository_of, set_target
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.backups_pb2 import BackupRepository

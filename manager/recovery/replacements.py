@@ -4,11 +4,11 @@ import copy
 from collections.abc import Iterable, Mapping, MutableSequence
 
 from flota.manager.operations import Operation
-from flota.manager.operations.services import update_service
+from flota.manager.operations.services.services import update_service
 from flota.manager.store import Transaction
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.constraints import Constraint, parse
+from flota.specs.task_states import is_terminal
 from flota.stacks.records import pack, unpack
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec

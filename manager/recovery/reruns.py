@@ -1,12 +1,12 @@
-"""Orders the reruns of a recovery (flota/specs/reruns.py). The orchestrator runs them. Pure."""
+"""Orders the reruns of a recovery (flota/specs/stacks/reruns.py). The orchestrator runs them. Pure."""
 
 import copy
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.store import Transaction, tasks_of
-from flota.model.task_states import REPLICAS
-from flota.specs import reruns
 from flota.specs.services.service_tasks import is_job
+from flota.specs.stacks import reruns
+from flota.specs.task_states import REPLICAS
 from flota.v1.objects_pb2 import Service
 from flota.v1.recovery_pb2 import Rerun
 from flota.v1.types_pb2 import TaskState

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 
 from flota.manager.ca.service import refusing
 from flota.manager.recovery.interrupted_runs import end_interrupted_runs
-from flota.model import features
-from flota.model.task_states import is_replica, is_terminal
+from flota.specs import features
 from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.specs.services.slice_meaning import record_in_backup
+from flota.specs.task_states import is_replica, is_terminal
 from flota.v1.objects_pb2 import Cluster, FirewallExemptions, Node, Service, Task, VolumeHome
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.store_pb2 import StoreSnapshot

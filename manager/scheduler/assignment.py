@@ -5,7 +5,7 @@ It accounts for its choices in the scheduler's `NodeSet`, and commits nothing.
 
 from dataclasses import replace
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.eligibility.demand import Demand, bound_volumes, followed_volumes, reserves_resources
 from flota.manager.eligibility.filters import first_refusal
 from flota.manager.homes.placement import homes, maintenance
@@ -17,9 +17,9 @@ from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.replacement_fit import predecessor, stops_first
 from flota.manager.scheduler.slot_reservations import SlotReservations
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_maintenance, is_one_off
-from flota.model.volumes.volume_moves import outlasts_drain
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
+from flota.specs.task_states import is_maintenance, is_one_off
+from flota.specs.volumes.volume_moves import outlasts_drain
 from flota.v1.objects_pb2 import Task
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.types_pb2 import Mount, NodeAvailability, TaskState

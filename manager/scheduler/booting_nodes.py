@@ -5,9 +5,9 @@ While machines keep booting, a replacement task waits for its former node, unles
 
 from collections.abc import Iterable
 
-from flota.manager.availability import is_given_up
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.eligibility.nodes import NodeSet
+from flota.manager.reports.availability import is_given_up
 from flota.v1.objects_pb2 import Node, Task
 
 # More nodes are expected for BOOT_GAP seconds after each boot, and for at most MAX_WAIT seconds after the first.

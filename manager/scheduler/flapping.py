@@ -5,7 +5,7 @@ from dataclasses import replace
 from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.nodes import NodeSet
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_canary
+from flota.specs.task_states import is_canary
 from flota.v1.objects_pb2 import Task
 
 _NONE: frozenset[str] = frozenset()

@@ -10,11 +10,11 @@ from collections.abc import Iterable, Iterator
 from flota.manager.eligibility.demand import counted_as, reserves_resources
 from flota.manager.eligibility.nodes import NodeSet
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_replica, is_wanted
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.services.service_tasks import is_idle
 from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_replica, is_wanted
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import RestartPolicy
 

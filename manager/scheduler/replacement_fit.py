@@ -10,7 +10,7 @@ from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.filters import explain, first_refusal, fits_after
 from flota.manager.eligibility.nodes import NodeSet
 from flota.manager.store import ReadTables
-from flota.model.networks.network_options import keeps_address
+from flota.specs.networks.network_options import keeps_address
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 

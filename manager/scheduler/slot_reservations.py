@@ -13,9 +13,9 @@ from flota.manager.eligibility.demand import host_ports, reserves_resources
 from flota.manager.eligibility.nodes import Held, NodeSet
 from flota.manager.homes.placement import homes
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_replica, is_terminal
 from flota.specs.constraints import constraints_hold
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_replica, is_terminal
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 

@@ -15,10 +15,10 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from flota.model.stack_records import RECORD
-from flota.specs.image_ownership import image_key
-from flota.specs.ownership import HOOK, HOOK_USER
+from flota.specs.access.ownership import HOOK, HOOK_USER
+from flota.specs.images.image_ownership import image_key
 from flota.specs.services.task_images import images_of
+from flota.specs.stacks.stack_records import RECORD
 
 INDEX = "reference"
 SECRET, CONFIG, NETWORK, IMAGE, USER = "secret", "config", "network", "image", "user"

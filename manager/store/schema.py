@@ -9,20 +9,20 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from flota.manager.store import references, summaries
-from flota.model import features
-from flota.model.networks.port_ranges import port_ranges
-from flota.model.routes.reverse_proxy import PURPOSE, place_of
-from flota.model.task_states import is_maintenance, is_terminal, task_name
-from flota.model.volumes.volume_moves import is_moving, is_unfinished
+from flota.specs import features
+from flota.specs.access.ownership import SHARED, STACK
 from flota.specs.constraints import affinities_of
-from flota.specs.image_ownership import image_key
-from flota.specs.ownership import SHARED, STACK
-from flota.specs.schedules import is_swarm_cronjob
+from flota.specs.images.image_ownership import image_key
+from flota.specs.networks.port_ranges import port_ranges
+from flota.specs.routing.reverse_proxy import PURPOSE, place_of
 from flota.specs.services.quorums import declared_quorum
+from flota.specs.services.schedules import is_swarm_cronjob
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.syntax.traefik import traefik_labels
+from flota.specs.task_states import is_maintenance, is_terminal, task_name
 from flota.specs.versions import OBJECT
 from flota.specs.volumes.copies import is_copied, is_leased
+from flota.specs.volumes.volume_moves import is_moving, is_unfinished
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget

@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from flota.manager.store import volume_summaries
-from flota.model.task_states import slot_name
-from flota.specs.git_sync import state_of
-from flota.specs.notifications import is_heartbeat
-from flota.specs.ownership import STACK
-from flota.specs.reboots import phase_word
-from flota.specs.schedules import run_name, state_word
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.notifications import is_heartbeat
+from flota.specs.nodes.reboots import phase_word
 from flota.specs.services.replicas import replicas_of
+from flota.specs.services.schedules import run_name, state_word
+from flota.specs.stacks.git_sync import state_of
+from flota.specs.task_states import slot_name
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier

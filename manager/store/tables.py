@@ -7,9 +7,9 @@ it before changing anything (`CopyFrom`). Reads give lists, so that a caller may
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from typing import Protocol
 
-from flota.manager.memory_usage import MemoryUsage
+from flota.manager.store.memory_usage import MemoryUsage
 from flota.manager.store.schema import Kind, StoreObject
-from flota.model.task_states import TaskKind, of_kinds
+from flota.specs.task_states import TaskKind, of_kinds
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import (

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 
 

@@ -11,9 +11,9 @@ from functools import lru_cache
 
 import structlog
 
-from flota.model.networks.node_addresses import is_tunnel_key, node_address
-from flota.model.networks.packed_addresses import packed_address
 from flota.overlay.desired.dns_records import NameTable
+from flota.specs.networks.node_addresses import is_tunnel_key, node_address
+from flota.specs.networks.packed_addresses import packed_address
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.objects_pb2 import Network
 

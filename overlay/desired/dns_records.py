@@ -22,7 +22,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import cache, lru_cache
 from typing import NamedTuple
 
-from flota.model.ids import container_id
+from flota.specs.ids import container_id
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import EndpointSpec, PortConfig
 

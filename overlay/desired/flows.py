@@ -10,9 +10,9 @@ There is one function for each kind of namespace. Addresses are packed.
 from collections.abc import Callable, Container, Mapping
 from ipaddress import ip_network
 
-from flota.model.networks.node_ports import BETWEEN_NODES, UDP
 from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6
 from flota.overlay.kernel.conntrack import Flow
+from flota.specs.networks.node_ports import BETWEEN_NODES, UDP
 
 type IsLocal = Callable[[bytes], bool]
 # Virtual address → the addresses of its service's living tasks, ready or not.

@@ -16,9 +16,9 @@ from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from flota.model.networks.mac_addresses import mac_of
 from flota.overlay.addresses import node_mac, version_of
 from flota.overlay.desired.tunnel_keys import newest, oldest, tunnel_address
+from flota.specs.networks.mac_addresses import mac_of
 from flota.v1.dispatcher_pb2 import NetworkPeer
 
 

@@ -17,13 +17,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from random import Random
 from typing import NamedTuple
 
-from flota.model.networks.port_ranges import port_ranges, ports_at
-from flota.model.networks.target_ports import is_retargeted, named_ports, published_target_ports, target_port
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.port_map import NodePort, Port, PortMap
 from flota.overlay.desired.proxy_protocol import leads_to, with_consecutive_listeners
 from flota.overlay.desired.sticky import SLOTS, slots
 from flota.overlay.desired.virtual_addresses import MAX_HELD_RATE, chosen
+from flota.specs.networks.port_ranges import port_ranges, ports_at
+from flota.specs.networks.target_ports import is_retargeted, named_ports, published_target_ports, target_port
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import Balance, PortConfig
 

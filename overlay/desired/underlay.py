@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from flota.model.networks.network_options import MTU_OPTION, is_encrypted, is_in_lan, is_local
 from flota.overlay.addresses import Interface, interface, mtu_over, node_mac, version_of
 from flota.overlay.desired.tunnel_keys import PREFIX, SMALLEST_MTU_IPV6, tunnel_mtu
+from flota.specs.networks.network_options import MTU_OPTION, is_encrypted, is_in_lan, is_local
 from flota.v1.objects_pb2 import Network
 
 _SMALLEST_MTU = 576

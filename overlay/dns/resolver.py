@@ -12,11 +12,11 @@ from contextlib import contextmanager
 from functools import lru_cache
 from random import Random
 
-from flota.model.links import parse_link
-from flota.model.networks.network_options import CEDED_CLAIM, DNS_CACHE_TIMEOUT, DNS_TTL
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.dns_records import NameTable, Stacks, names_of_all_tasks, virtual_addresses
 from flota.overlay.dns import wire
+from flota.specs.containers.links import parse_link
+from flota.specs.networks.network_options import CEDED_CLAIM, DNS_CACHE_TIMEOUT, DNS_TTL
 from flota.v1.objects_pb2 import Task
 
 # A container's link aliases: alias → (network ID, target name on that network).

@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 
-from flota.model.task_states import is_canary, is_replica
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver, links_of
@@ -14,6 +13,7 @@ from flota.overlay.dns.server import RouteToStarting, Server
 from flota.overlay.dns.sockets import ADDRESS, Sockets
 from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_socket
 from flota.overlay.kernel.threads import NamespaceThreads
+from flota.specs.task_states import is_canary, is_replica
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 

@@ -10,12 +10,12 @@ from ipaddress import ip_address
 from operator import and_, or_
 from typing import NamedTuple
 
-from flota.model.networks.node_ports import TCP, UDP
 from flota.overlay.addresses import UPLINK_PREFIX, version_of
 from flota.overlay.firewall.closed_ports import Chains, Packet, closed_ports, iptables_chains, nftables_chains, ranges
 from flota.overlay.firewall.dropping_chains import Json
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.netlink import RouteSocket
+from flota.specs.networks.node_ports import TCP, UDP
 from flota.v1.objects_pb2 import BypassedPorts
 
 _MAX_ADDRESSES = _MAX_INTERFACES = 4

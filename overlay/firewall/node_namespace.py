@@ -13,8 +13,6 @@ from pathlib import Path
 
 import structlog
 
-from flota.model.networks.node_reach import is_tunnel_address
-from flota.model.networks.packed_addresses import packed_address
 from flota.overlay.desired.flows import lacks_masquerade
 from flota.overlay.desired.underlay import Underlay
 from flota.overlay.errors import KernelRefused
@@ -28,6 +26,8 @@ from flota.overlay.kernel import conntrack, libnftables, nf_tables
 from flota.overlay.kernel.links import loopback_rule, loopback_rule_removal
 from flota.overlay.kernel.netlink import Interface, RouteSocket
 from flota.overlay.kernel.own_addresses import locality_test
+from flota.specs.networks.node_reach import is_tunnel_address
+from flota.specs.networks.packed_addresses import packed_address
 
 _log = structlog.get_logger("overlay")
 

@@ -8,11 +8,11 @@ only sets and maps change, and desired/published_ports.py fills the maps. Loadin
 import re
 from collections.abc import Iterable, Mapping, Set
 
-from flota.model.networks.node_ports import BETWEEN_NODES, IMAGE_PORT, LOCAL_MANAGER_HOST, TCP, UDP, VOLUME_PORTS
-from flota.model.networks.node_reach import PROBE_RANGE, TUNNEL_RANGES
 from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6, version_of
 from flota.overlay.desired.marks import zone_of
 from flota.overlay.desired.tunnel_keys import PORTS
+from flota.specs.networks.node_ports import BETWEEN_NODES, IMAGE_PORT, LOCAL_MANAGER_HOST, TCP, UDP, VOLUME_PORTS
+from flota.specs.networks.node_reach import PROBE_RANGE, TUNNEL_RANGES
 
 # The name prefix of tunnel devices between nodes. It matches UPLINK_PREFIX, so the same firewall exceptions apply.
 WAN_PREFIX = "fl-wg_"

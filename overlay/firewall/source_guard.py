@@ -16,12 +16,12 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 from typing import NamedTuple
 
-from flota.model.networks.mac_addresses import mac_of
-from flota.model.networks.packed_addresses import packed_address
 from flota.overlay.addresses import NODE_MAC_PREFIX, port_name
 from flota.overlay.errors import KernelRefused
 from flota.overlay.kernel import libnftables, namespaces, nf_tables
 from flota.overlay.kernel import nft_messages as nft
+from flota.specs.networks.mac_addresses import mac_of
+from flota.specs.networks.packed_addresses import packed_address
 from flota.v1.objects_pb2 import Network
 
 _NO_DETOUR = "flota-no-detour"

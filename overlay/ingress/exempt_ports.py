@@ -11,12 +11,12 @@ import structlog
 
 from flota.base.files import small_files
 from flota.base.files.format_versions import Unreadable, message_bytes, parse_message
-from flota.model.networks.node_ports import MAX_BYPASSED_RANGES
 from flota.overlay.desired.port_map import Port, PortMap
 from flota.overlay.desired.published_ports import NodePorts, port_of
 from flota.overlay.firewall.closed_ports import ALL_PORTS, span
 from flota.overlay.firewall.denied_ports import Denial
 from flota.overlay.ingress.host_ports import HostPorts
+from flota.specs.networks.node_ports import MAX_BYPASSED_RANGES
 from flota.v1.objects_pb2 import BypassedPorts, FirewallExemptions
 from flota.v1.types_pb2 import PortConfig
 

@@ -15,9 +15,6 @@ from itertools import chain
 from pathlib import Path
 from random import Random
 
-from flota.model.networks.network_options import is_encrypted
-from flota.model.networks.node_ports import DYNAMIC_HOST_PORTS
-from flota.model.networks.port_ranges import PortRange, host_mode_ports, port_ranges
 from flota.overlay.addresses import network_namespace, version_of
 from flota.overlay.desired import published_ports as publish
 from flota.overlay.desired.node_state import DesiredState
@@ -36,6 +33,9 @@ from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks.segments import Uplink, Uplinks
+from flota.specs.networks.network_options import is_encrypted
+from flota.specs.networks.node_ports import DYNAMIC_HOST_PORTS
+from flota.specs.networks.port_ranges import PortRange, host_mode_ports, port_ranges
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 

@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.base.processes import blocking_programs
-from flota.model.networks.listening_ports import EPHEMERAL_PORTS
-from flota.model.networks.node_ports import TCP, UDP
 from flota.overlay.kernel import sock_diag
+from flota.specs.networks.listening_ports import EPHEMERAL_PORTS
+from flota.specs.networks.node_ports import TCP, UDP
 from flota.v1.objects_pb2 import NodeListener
 
 _SYSTEMD = "systemd"

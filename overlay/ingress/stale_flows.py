@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 
-from flota.model.networks.packed_addresses import packed_address
 from flota.overlay.addresses import network_namespace
 from flota.overlay.desired import flows
 from flota.overlay.desired.node_state import DesiredState
@@ -18,6 +17,7 @@ from flota.overlay.kernel import conntrack
 from flota.overlay.kernel.own_addresses import locality_test
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.tasks.segments import Uplinks
+from flota.specs.networks.packed_addresses import packed_address
 from flota.v1.objects_pb2 import Task
 
 

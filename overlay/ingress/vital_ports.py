@@ -1,14 +1,14 @@
 """Exempts from published ports what the machine and flota need. Pure.
 
-flota/model/networks/node_ports.py says what that is.
+flota/specs/networks/node_ports.py says what that is.
 """
 
 from collections.abc import Callable, Iterable, Set
 
-from flota.model.networks.node_ports import BETWEEN_NODES, ENCRYPTED_PORTS, kept_addresses
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.port_map import NodePort, PortMap
 from flota.overlay.desired.published_ports import NodePorts, inner, port_of
+from flota.specs.networks.node_ports import BETWEEN_NODES, ENCRYPTED_PORTS, kept_addresses
 from flota.v1.objects_pb2 import NodeListener
 from flota.v1.types_pb2 import PortConfig
 

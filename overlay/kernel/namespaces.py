@@ -17,7 +17,8 @@ from flota.base.c_library import checked, libc
 from flota.base.files import path_checks
 from flota.base.files.descriptors import Closing
 
-# The path of the containers' user namespace, if any, relative to the run directory (worker/runtime/user_namespace.py).
+# The path of the containers' user namespace, if any, relative to the run directory
+# (worker/runtime/security/user_namespace.py).
 USERS = Path("users/namespace")
 _MS_BIND = 4096
 _MNT_DETACH = 2

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import batched
 from typing import NamedTuple
 
-from flota.model.networks.packed_addresses import packed_address
+from flota.specs.networks.packed_addresses import packed_address
 
 HEADER = struct.Struct("=IHHII")
 ACKNOWLEDGE = 0x4  # NLM_F_ACK

@@ -3,9 +3,9 @@
 import socket
 from collections.abc import Callable
 
-from flota.model.networks.packed_addresses import packed_address
 from flota.overlay.kernel.links import family
 from flota.overlay.kernel.netlink import RouteSocket
+from flota.specs.networks.packed_addresses import packed_address
 
 # The MTU of the Internet, even if a cloud's internal network allows more.
 USUAL_MTU = 1500

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from flota.model.networks.packed_addresses import packed_address
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired import flows
 from flota.overlay.desired import virtual_addresses as balance
@@ -24,6 +23,7 @@ from flota.overlay.kernel.own_addresses import locality_test
 from flota.overlay.kernel.threads import NamespaceThreads
 from flota.overlay.load_balancing import messages
 from flota.overlay.load_balancing.reload_pacing import may_wait
+from flota.specs.networks.packed_addresses import packed_address
 
 
 @dataclass

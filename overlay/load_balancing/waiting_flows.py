@@ -7,12 +7,12 @@ each repeated SYN to the same task. Once the entry is deleted, the next SYN pass
 from functools import partial
 from pathlib import Path
 
-from flota.model.networks.packed_addresses import packed_address
 from flota.overlay.addresses import network_namespace, task_namespace
 from flota.overlay.desired import flows
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.kernel import conntrack
 from flota.overlay.kernel.threads import NamespaceThreads
+from flota.specs.networks.packed_addresses import packed_address
 
 
 class WaitingFlows:

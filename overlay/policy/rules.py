@@ -10,9 +10,9 @@ import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from flota.model.networks.mac_addresses import mac_of
-from flota.model.networks.network_policy import Entry, parse_entry
 from flota.overlay.addresses import NODE_MAC_PREFIX
+from flota.specs.networks.mac_addresses import mac_of
+from flota.specs.networks.network_policy import Entry, parse_entry
 from flota.v1.dispatcher_pb2 import NetworkPeer
 
 TABLE = "flota-policy"

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.model.host_lines import DOMAIN, with_node
-from flota.model.networks.network_options import HOST
 from flota.overlay.dns.sockets import ADDRESS
 from flota.overlay.dns.upstream import HostResolver
+from flota.specs.containers.host_lines import DOMAIN, with_node
+from flota.specs.networks.network_options import HOST
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 

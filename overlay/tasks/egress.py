@@ -10,11 +10,11 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv6Network, ip_address
 from itertools import count
 
-from flota.model.networks.network_options import BRIDGE, TOGETHER_OPTION
 from flota.overlay.addresses import EGRESS_ID, EGRESS_RANGE, version_of
 from flota.overlay.desired.underlay import Underlay, versions
 from flota.overlay.kernel.own_addresses import ELSEWHERE, source_toward
 from flota.overlay.tasks.interfaces import InterfacePlan
+from flota.specs.networks.network_options import BRIDGE, TOGETHER_OPTION
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import NetworkAttachment
 

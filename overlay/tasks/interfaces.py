@@ -17,9 +17,6 @@ from pathlib import Path
 from flota.base.files import path_checks, small_files
 from flota.base.files.descriptors import Closing
 from flota.base.files.format_versions import message_bytes, parse_message
-from flota.model.networks.mac_addresses import mac_of
-from flota.model.networks.network_options import keeps_apart
-from flota.model.networks.network_policy import has_net_admin
 from flota.overlay.addresses import interface, task_namespace, version_of
 from flota.overlay.desired.proxy_protocol import proxied
 from flota.overlay.desired.underlay import Underlay, gateways, network_mtu, other_subnets, versions
@@ -33,6 +30,9 @@ from flota.overlay.tasks import lan
 from flota.overlay.tasks.lan import Lan, lan_of
 from flota.overlay.vxlan.renumbering import follow_in_task
 from flota.overlay.vxlan.segment import Segment
+from flota.specs.networks.mac_addresses import mac_of
+from flota.specs.networks.network_options import keeps_apart
+from flota.specs.networks.network_policy import has_net_admin
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import PortConfig
 

@@ -13,8 +13,12 @@ from typing import Any
 import structlog
 
 from flota.base.files import path_checks
-from flota.model.networks.network_devices import vlan_of
-from flota.model.networks.network_options import (
+from flota.overlay.errors import KernelRefused, NoSuchDevice
+from flota.overlay.kernel import namespaces
+from flota.overlay.kernel.links import kind, link_down, link_name, link_removal, new_link
+from flota.overlay.kernel.netlink import RouteSocket
+from flota.specs.networks.network_devices import vlan_of
+from flota.specs.networks.network_options import (
     IPVLAN,
     IPVLAN_FLAG_OPTION,
     IPVLAN_FLAGS,
@@ -25,10 +29,6 @@ from flota.model.networks.network_options import (
     PARENT_OPTION,
     is_in_lan,
 )
-from flota.overlay.errors import KernelRefused, NoSuchDevice
-from flota.overlay.kernel import namespaces
-from flota.overlay.kernel.links import kind, link_down, link_name, link_removal, new_link
-from flota.overlay.kernel.netlink import RouteSocket
 from flota.v1.objects_pb2 import Network
 
 _log = structlog.get_logger("overlay")

@@ -6,10 +6,10 @@ tasks connect by the versions of the network that they share with the task.
 
 from collections.abc import Container
 
-from flota.model.networks.listening_ports import UDP
-from flota.model.networks.port_ranges import port_ranges
 from flota.overlay.addresses import version_of
 from flota.overlay.tasks.container_config import is_on_host
+from flota.specs.networks.listening_ports import UDP
+from flota.specs.networks.port_ranges import port_ranges
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 

@@ -18,8 +18,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from flota.base.files import path_checks
-from flota.model.networks.network_options import is_encrypted
-from flota.model.networks.network_policy import has_net_admin
 from flota.overlay.addresses import task_namespace, uplink_index, version_of
 from flota.overlay.desired.forwarding import Forwarding
 from flota.overlay.desired.underlay import Underlay, versions
@@ -38,6 +36,8 @@ from flota.overlay.tasks.interfaces import InterfacePlan
 from flota.overlay.vxlan.renumbering import layout
 from flota.overlay.vxlan.segment import Segment
 from flota.overlay.wireguard.mesh import Tunnels
+from flota.specs.networks.network_options import is_encrypted
+from flota.specs.networks.network_policy import has_net_admin
 from flota.v1.objects_pb2 import Network, Task
 
 

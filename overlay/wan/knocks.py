@@ -13,11 +13,11 @@ import socket
 from collections.abc import Iterable
 from contextlib import suppress
 
-from flota.model.networks.node_reach import TUNNEL_PORT
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall.rules import remove_table
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.links import family
+from flota.specs.networks.node_reach import TUNNEL_PORT
 
 # Seconds between knocks. A step of the tunnels may delay a knock by as much again.
 KNOCK_EVERY = 10.0

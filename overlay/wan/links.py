@@ -13,15 +13,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 
-from flota.model.networks.node_reach import (
+from flota.overlay.addresses import version_of
+from flota.overlay.desired.tunnel_keys import SESSION_LIFE, tunnel_mtu
+from flota.specs.networks.node_reach import (
     MAX_UNREACHED,
     TUNNEL_RANGES,
     is_private,
     probe_address_of,
     tunnel_address_of,
 )
-from flota.overlay.addresses import version_of
-from flota.overlay.desired.tunnel_keys import SESSION_LIFE, tunnel_mtu
 from flota.v1.dispatcher_pb2 import WanNode
 
 # Peers are probed every PROBE_EVERY seconds, and are unreachable after UNREACHABLE_TIMEOUT seconds without a packet.

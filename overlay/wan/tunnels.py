@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from flota.model.networks.node_addresses import node_address
-from flota.model.networks.node_reach import tunnel_address_of
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.underlay import Underlay
@@ -22,6 +20,8 @@ from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.wan import knocks
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import Links, wan_mtu
+from flota.specs.networks.node_addresses import node_address
+from flota.specs.networks.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import NodeReach
 
 

@@ -9,8 +9,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from flota.base.background import cancel, lasting
-from flota.model.networks.network_options import is_encrypted
-from flota.model.networks.node_reach import is_private
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.tunnel_keys import LIFE, SETTLE, OwnKeys, newest
 from flota.overlay.desired.underlay import Underlay
@@ -18,6 +16,8 @@ from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.wireguard.key_rotation import Rotation
 from flota.overlay.wireguard.mesh import Tunnels
+from flota.specs.networks.network_options import is_encrypted
+from flota.specs.networks.node_reach import is_private
 from flota.v1.types_pb2 import TunnelKey
 
 

@@ -6,9 +6,9 @@ mem_limit, cpus, restart, …) are moved there.
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from flota.model.networks.network_options import ENCRYPTED_OPTION
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Severity
+from flota.specs.networks.network_options import ENCRYPTED_OPTION
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.dotenv import count_lines, layered, read_raw, read_variables
 from flota.stacks.compose.files import is_to_be_read, read_text

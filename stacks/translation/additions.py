@@ -3,9 +3,9 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-from flota.model.networks.network_options import HOST, PREDEFINED
 from flota.specs.errors import SpecError
 from flota.specs.findings import Severity
+from flota.specs.networks.network_options import HOST, PREDEFINED
 from flota.specs.rules.names import check_alias
 from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note

@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from flota.model.platforms import architecture_in
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
 from flota.specs.errors import did_you_mean
+from flota.specs.images.platforms import architecture_in
 from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote
 from flota.stacks.compose.finalization import name_built_images
 from flota.stacks.compose.loading import Project

@@ -2,7 +2,7 @@
 
 import copy
 
-from flota.model.networks.network_options import ENCRYPTED_OPTION
+from flota.specs.networks.network_options import ENCRYPTED_OPTION
 from flota.specs.services.task_images import variants_of
 from flota.stacks.translation.names import IMAGE
 from flota.stacks.translation.to_compose import own_labels

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.model.networks.network_options import PREDEFINED
+from flota.specs.networks.network_options import PREDEFINED
 from flota.specs.versions import name_of
 from flota.stacks.hidden_values import HIDDEN_CONTENT, has_hidden_values
 from flota.stacks.translation.names import NAMESPACE

@@ -6,7 +6,7 @@
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.syntax.units import parse_size
 from flota.stacks.translation.exporting import Exported
 from flota.stacks.translation.to_compose import Tree

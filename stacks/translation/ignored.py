@@ -6,8 +6,8 @@ docs/reference/compose.md has the same table for users.
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from flota.model.networks.network_options import HOST, NONE
 from flota.specs.findings import Finding, Severity
+from flota.specs.networks.network_options import HOST, NONE
 from flota.specs.networks.shared_mode import is_shared
 from flota.specs.syntax.security_options import security_options
 from flota.stacks.compose.tree import Map

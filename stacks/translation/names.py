@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
-from flota.model.stack_names import MAX_LENGTH, is_stack_name
+from flota.specs.access.ownership import STACK
 from flota.specs.errors import BadValue
-from flota.specs.ownership import STACK
+from flota.specs.stacks.stack_names import MAX_LENGTH, is_stack_name
 from flota.stacks.compose.tree import SourceLocation
 from flota.stacks.compose.value_warnings import note
 

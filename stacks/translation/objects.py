@@ -2,12 +2,12 @@
 
 from collections.abc import Iterable, Mapping
 
-from flota.model.networks.network_options import MTU_OPTION
-from flota.model.text_files import warning_of_mark
 from flota.specs.findings import Severity
-from flota.specs.ineffective import clean_overlay
+from flota.specs.networks.network_options import MTU_OPTION
 from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
 from flota.specs.rules.network import check_network
+from flota.specs.services.ineffective import clean_overlay
+from flota.specs.syntax.text_files import warning_of_mark
 from flota.stacks.compose.files import read_bytes
 from flota.stacks.compose.limits import CONTENT, spend
 from flota.stacks.compose.loading import Project

@@ -15,9 +15,9 @@ from pathlib import Path
 from posixpath import normpath
 
 from flota.base.files import path_checks
-from flota.model.volumes.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
 from flota.specs.findings import DATA_FOLDER_NOT_COPIED, Finding, Severity
 from flota.specs.rules.templates import escaped
+from flota.specs.volumes.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
 from flota.stacks.compose.canonical.mounts import RelativeSource
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation, copy, map_of

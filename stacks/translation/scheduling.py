@@ -5,7 +5,7 @@ from typing import Any
 
 from flota.specs import constraints
 from flota.specs.defaults import PARALLELISM
-from flota.specs.enum_names import words
+from flota.specs.messages.enum_names import words
 from flota.specs.syntax.devices import GPU
 from flota.specs.syntax.ports import ALLOW, INTERFACE, PROXY_PROTOCOL, host_address
 from flota.stacks.compose.tree import Map, SourceLocation

@@ -3,17 +3,17 @@
 import re
 from collections.abc import Iterable, Mapping
 
-from flota.model.networks.network_options import NONE
-from flota.model.networks.network_policy import parse_entry
 from flota.specs.constraints import split as split_constraint
-from flota.specs.container_settings import health_test_warning
+from flota.specs.containers.container_settings import health_test_warning
 from flota.specs.errors import within
 from flota.specs.findings import Finding, Severity
-from flota.specs.ineffective import clean_service
 from flota.specs.networks import shared_mode
+from flota.specs.networks.network_options import NONE
+from flota.specs.networks.network_policy import parse_entry
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
-from flota.specs.schedules import asks_for_runs
+from flota.specs.services.ineffective import clean_service
+from flota.specs.services.schedules import asks_for_runs
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.settings.service import SERVICE_SETTINGS

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from itertools import dropwhile
 from typing import Any
 
-from flota.specs.enum_names import word
-from flota.specs.ownership import TAKEN_OVER
+from flota.specs.access.ownership import TAKEN_OVER
+from flota.specs.messages.enum_names import word
 from flota.specs.services.hooks import HOOKS
 from flota.specs.services.task_images import variants_of
 from flota.specs.settings.mount import MOUNT_SETTINGS

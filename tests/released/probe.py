@@ -31,7 +31,7 @@ from flota.specs.defaults import with_defaults
 from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StackRevision
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from tests.simulation.virtual_time import run
 from tests.unit.worker.node import RUNNING, Life, Node
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.model.features import OLDEST_LEVEL
+from flota.specs.features import OLDEST_LEVEL
 from flota.v1.control_pb2 import GetClusterRequest
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until

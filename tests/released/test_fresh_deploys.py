@@ -4,9 +4,9 @@ import copy
 
 import pytest
 
-from flota.model.networks.network_options import CEDED_CLAIM
 from flota.rpc.auth.callers import Caller
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
+from flota.specs.networks.network_options import CEDED_CLAIM
 from flota.v1.auth_pb2 import CALLER_USER
 from flota.v1.users_pb2 import User, UserRole
 from tests.released import probe

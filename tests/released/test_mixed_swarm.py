@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, layout
-from flota.model import features
+from flota.specs import features
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster.labs import fork_commands

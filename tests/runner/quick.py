@@ -67,7 +67,7 @@ def _changed_files() -> list[Path]:
 
 
 def _named_package(name: str) -> Path:
-    """Accept `manager/raft`, `flota/cli`, `flota.cli.doctor`, and the path of a file."""
+    """Accept `manager/raft`, `flota/cli`, `flota.admin.doctor`, and the path of a file."""
     as_path = name.replace(".", "/")
     for path in (Path("flota", as_path), Path(as_path), Path(name), Path("flota", name)):
         if path.exists() and Path.cwd() in Path(os.path.abspath(path)).parents:

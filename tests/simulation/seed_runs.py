@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import structlog
 
-from flota.model.enums import settle_enums
+from flota.specs.enums import settle_enums
 
 _PROGRESS_INTERVAL = 25
 

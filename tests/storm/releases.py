@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 
 import grpc
 
-from flota.model.task_states import CANARY_SLOTS
 from flota.specs.services.replicas import replicas_of
+from flota.specs.task_states import CANARY_SLOTS
 from flota.v1.types_pb2 import UpdateStatus
 
 REQUESTS_A_SECOND = 5

@@ -13,7 +13,7 @@ from datetime import datetime
 
 import grpc
 
-from flota.specs.schedules import all_runs, state_word
+from flota.specs.services.schedules import all_runs, state_word
 from tests.cluster.shared_folders import unbound_source
 
 PERIOD = 10

@@ -19,40 +19,39 @@ from tests.unit.sources import FOLDERS, ROOT, modules, package_of
 # The other packages that each package may import. The table in docs/architecture.md lists the same.
 MAY_IMPORT = {
     "flota.v1": set(),
-    "flota.model": {"flota.v1"},
+    "flota.templates": set(),
     "flota.base": {"flota.v1"},
-    "flota.integrations": {"flota.base", "flota.v1"},
-    "flota.rpc": {"flota.v1"},
     "flota.specs": {"flota.templates", "flota.v1"},
     "flota.stacks": {"flota.specs", "flota.v1"},
-    "flota.templates": set(),
-    "flota.overlay": {"flota.rpc", "flota.v1"},
-    "flota.reverse_proxy": {"flota.rpc", "flota.v1"},
-    "flota.worker": {"flota.reverse_proxy", "flota.overlay", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.manager": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.node": {"flota.reverse_proxy", "flota.manager", "flota.worker", "flota.overlay", "flota.rpc", "flota.v1"},
-    "flota.lab": {"flota.worker", "flota.rpc", "flota.v1"},
+    "flota.integrations": {"flota.base", "flota.specs", "flota.v1"},
+    "flota.rpc": {"flota.base", "flota.specs", "flota.v1"},
+    "flota.overlay": {"flota.rpc"},
+    "flota.reverse_proxy": {"flota.rpc"},
+    "flota.worker": {"flota.reverse_proxy", "flota.overlay", "flota.templates", "flota.integrations", "flota.rpc"},
+    "flota.manager": {"flota.stacks", "flota.integrations", "flota.rpc"},
+    "flota.node": {"flota.reverse_proxy", "flota.manager", "flota.worker", "flota.overlay", "flota.rpc"},
+    "flota.lab": {"flota.worker", "flota.rpc"},
     "flota.simulation": {"flota.manager", "flota.stacks", "flota.specs", "flota.v1"},
-    "flota.docker_api": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.client": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.checkout": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.dashboard": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.cli": {"flota.client", "flota.stacks", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
+    "flota.docker_api": {"flota.stacks", "flota.rpc"},
+    "flota.client": {"flota.stacks", "flota.rpc"},
+    "flota.checkout": {"flota.client", "flota.stacks", "flota.integrations", "flota.rpc"},
+    "flota.dashboard": {"flota.client", "flota.stacks", "flota.rpc"},
+    "flota.terminal": {"flota.client", "flota.stacks", "flota.templates", "flota.rpc"},
+    "flota.admin": {"flota.terminal", "flota.client", "flota.stacks", "flota.integrations", "flota.rpc"},
 }
-for package, below in MAY_IMPORT.items():
-    if package == "flota.rpc" or "flota.rpc" in below:
-        below.add("flota.base")
-    if "flota.v1" in below:
-        below.add("flota.model")
-for package in ("flota.checkout", "flota.cli", "flota.manager", "flota.worker"):
-    MAY_IMPORT[package].add("flota.integrations")
+MAY_IMPORT["flota.cli"] = {"flota.admin", "flota.templates"} | MAY_IMPORT["flota.admin"]
+for below in MAY_IMPORT.values():
+    if "flota.rpc" in below:
+        below |= MAY_IMPORT["flota.rpc"]
 
-# Commands that run another front end.
 ALSO = {
+    # These run another front end.
     "flota/cli/commands/migrate.py": {"flota.docker_api"},
-    "flota/cli/take_over/differences.py": {"flota.docker_api"},
-    "flota/cli/take_over/docker.py": {"flota.docker_api"},
+    "flota/admin/take_over/differences.py": {"flota.docker_api"},
+    "flota/admin/take_over/docker.py": {"flota.docker_api"},
     "flota/cli/commands/dashboard.py": {"flota.dashboard"},
+    # The package contains the command's manual pages and completion scripts.
+    "flota/admin/packaging/contents.py": {"flota.cli"},
 }
 # The modules that look at a project's files must not take a failing disk for a missing file.
 for name in ("compose/files", "compose/loading", "project_files", "translation/relative_mounts"):
@@ -62,18 +61,16 @@ for name in ("compose/files", "compose/loading", "project_files", "translation/r
 # An entry covers everything below its name that has no entry of its own.
 LAYERS = {
     "flota.manager": """
-        memory_usage
-        clock timers time_slicing store raft routing autolock availability task_status watch_loop loop_health hang_timer
-        keyed_controller confirmations quorums
-        ca access bootstrap eligibility homes.states homes.placement homes.preflight homes scheduler ipam certificates
-        operations changes allocator
+        clocks store raft loops reports
+        ca access cluster eligibility homes.states homes.placement homes.preflight homes scheduler ipam certificates
+        operations allocator
         orchestrator.model orchestrator.readiness.guess orchestrator.readiness orchestrator.supervision
         orchestrator.moves orchestrator.update orchestrator.rollout orchestrator.modes orchestrator
         dispatcher nodecalls logbroker
         volumes.tracking volumes.leases volumes.handover volumes.copies volumes.moves volumes.backups volumes.commands
         volumes recovery
         findings controllers problems alerts control metrics
-        stored_times clock_steps migrations leader_loops leadership process __main__
+        migrations leader process __main__
     """.split(),  # noqa: SIM905
     "flota.overlay": """
         errors addresses kernel desired
@@ -83,8 +80,9 @@ LAYERS = {
     """.split(),  # noqa: SIM905
     "flota.worker": """
         files labels metrics engine_events agent logs images.config
-        runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
-        runtime.network_shares runtime.user_namespace
+        runtime.security.capabilities runtime.container runtime.configuration.limits runtime.machine
+        runtime.filesystem.mounts runtime.execution.processes runtime.filesystem.network_shares
+        runtime.security.user_namespace
         images disk.sizes volumes.users volumes.copy_up volumes.driver_mounts volumes.record volumes.storage_markers
         volumes.identities volumes.histories
         volumes.filling volumes.import_records volumes.origins volumes.pruning
@@ -97,7 +95,8 @@ LAYERS = {
 
 # Programs of other packages that a package starts as child processes. An import check cannot see these dependencies.
 STARTS = {
-    "flota.cli": {"flota.lab", "flota.node", "flota.simulation", "flota.worker"},
+    "flota.admin": {"flota.worker"},
+    "flota.cli": {"flota.lab", "flota.node", "flota.simulation"},
     "flota.lab": {"flota.cli", "flota.node"},
     "flota.manager": {"flota.checkout"},
 }
@@ -151,7 +150,7 @@ def test_every_imported_library_is_a_declared_dependency() -> None:
         for name in all_imports_of(file)
         if name.split(".")[0] not in available
         # This program gets its library from rattler.txt, for the moment that it runs.
-        and (module, name.split(".")[0]) != ("flota.cli.packaging.interpreter", "rattler")
+        and (module, name.split(".")[0]) != ("flota.admin.packaging.interpreter", "rattler")
     }
     assert sorted(undeclared) == []
 
@@ -203,7 +202,7 @@ def test_there_are_no_import_cycles() -> None:
     graphlib.TopologicalSorter(graph).prepare()
 
 
-@pytest.mark.parametrize("package", ["flota.base", "flota.client", "flota.manager", "flota.model"])
+@pytest.mark.parametrize("package", ["flota.base", "flota.client", "flota.manager", "flota.admin", "flota.dashboard"])
 def test_the_folders_of_a_package_import_each_other_in_no_cycle(package: str) -> None:
     graph: dict[str, set[str]] = {}
     for module, file in modules().items():
@@ -255,8 +254,8 @@ def test_the_unit_tests_mirror_the_packages() -> None:
 
 def test_readers_of_rollouts_do_not_interpret_the_state_of_an_update() -> None:
     packages = (
-        "flota/cli flota/client flota/dashboard flota/docker_api flota/specs/services manager/controllers/stacks "
-        "manager/controllers/notifications manager/controllers/git_sync manager/problems"
+        "flota/admin flota/cli flota/client flota/dashboard flota/docker_api flota/specs/services flota/terminal "
+        "manager/controllers/stacks manager/controllers/notifications manager/controllers/git_sync manager/problems"
     )
     readers = {file for package in packages.split() for file in (ROOT / package).rglob("*.py")}
     readers.add(ROOT / "manager/orchestrator/rollout/dependencies.py")
@@ -276,7 +275,7 @@ LIFECYCLE_FLAGS = {
     "recovered_at": "task_status loop",
     "interrupted": "tasks update.batch streams.one_off",
     "proven": "slots restart update.updater update.verdicts rollout.slots stacks.members docker_api.progress "
-    "operations.rollback_targets",
+    "operations.services.rollback_targets",
     "failed_move": "slots first_move loop rollout.drains",
     "on_trial": f"{_REPLACING} loop update.progress rollout.canary lost_nodes.returned scheduler.flapping "
     "scheduler.replacement_fit",
@@ -286,15 +285,20 @@ LIFECYCLE_FLAGS = {
 
 
 def test_only_the_life_cycle_uses_the_flags_of_a_task() -> None:
-    # Workers produce the reports, and flota.model defines which tasks get traffic.
-    exempt = ("flota.worker", "flota.model", "flota.specs.rollout.lifecycle", "flota.specs.rollout.monitoring")
+    # Workers produce the reports, and task_states.py defines which tasks get traffic.
+    exempt = (
+        "flota.worker",
+        "flota.specs.task_states",
+        "flota.specs.rollout.lifecycle",
+        "flota.specs.rollout.monitoring",
+    )
     uses = re.compile(
         rf"(?<!update)(?<!Task)\.({'|'.join(LIFECYCLE_FLAGS)})\b|\b(status\.unready|container\.unhealthy)\b"
     )
     wrong = set()
     for module, file in modules().items():
         name = re.sub(
-            r"^flota\.(manager\.(orchestrator\.(model\.|supervision\.|moves\.)?|controllers\.)?|specs\.|cli\.)?",
+            r"^flota\.(manager\.(orchestrator\.(model\.|supervision\.|moves\.)?|controllers\.|reports\.)?|specs\.|cli\.)?",
             "",
             module,
         )
@@ -334,7 +338,7 @@ PLACEMENT_QUESTIONS = {
     "whether a task must leave its node": "services/service_tasks model/task_version lost_nodes/returned "
     "scheduler/slot_reservations findings/data findings/nodes moves/decide moves/loop",
     "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
-    "stacks/build_architectures images/grants controllers/job_images operations/lost_images",
+    "stacks/build_architectures images/grants controllers/job_images admission/lost_images",
     "which nodes may keep a service's data": "placement/homes placement/common_homes "
     "placement/bind_homes placement/bind_placement placement/external_volumes control/one_offs",
     "whose firewall or forwarding a service depends on": "findings/firewalls findings/settings",
@@ -348,6 +352,8 @@ def test_only_the_scheduler_says_whether_a_service_may_run_on_a_node() -> None:
     assert users == {"eligibility/filters", *" ".join(PLACEMENT_QUESTIONS.values()).split()}
 
 
-@pytest.mark.parametrize("module", ["flota.reverse_proxy.log_writer", "flota.worker.runtime.watchdog_program"])
+@pytest.mark.parametrize(
+    "module", ["flota.reverse_proxy.log_writer", "flota.worker.runtime.execution.watchdog_program"]
+)
 def test_programs_that_run_without_site_packages_import_only_the_standard_library(module: str) -> None:
     assert {name.split(".")[0] for name in all_imports_of(modules()[module])} <= sys.stdlib_module_names

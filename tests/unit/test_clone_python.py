@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PINS = ("flota/cli/packaging/python.toml", "flota/cli/packaging/interpreter.py")
+PINS = ("flota/admin/packaging/python.toml", "flota/admin/packaging/interpreter.py")
 
 
 @pytest.fixture

@@ -13,10 +13,9 @@ from typing import Any
 
 import pytest
 
+from flota.admin.take_over.journal import Journal as TakeOverJournal
+from flota.admin.take_over.journal import Journals
 from flota.base.files.format_versions import Unreadable, parse_message, release
-from flota.cli.failures import CommandFailed
-from flota.cli.take_over.journal import Journal as TakeOverJournal
-from flota.cli.take_over.journal import Journals
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import SegmentWriter, decode_record, encode_record, read_segment
@@ -27,18 +26,19 @@ from flota.node.paths import CannotStart
 from flota.overlay.tasks import interfaces as attachments
 from flota.rpc.backups import read_backup, write_backup
 from flota.rpc.errors import InvalidArgument
+from flota.terminal.failures import CommandFailed
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import NodeRecord, StoredVersion
 from flota.v1.raft_pb2 import LogFileHeader, Member, SnapshotMeta
 from flota.v1.store_pb2 import BackupHeader
 from flota.v1.types_pb2 import Driver
-from flota.worker.images.index import ImageRecord, Index, LayerRecord
+from flota.worker.images.index.index import ImageRecord, Index, LayerRecord
 from flota.worker.logs import archive
 from flota.worker.logs.retention import ArchivedLog
 from flota.worker.logs.rotation import Rule
 from flota.worker.runtime.container import BadContainer
-from flota.worker.runtime.monitor import Record
+from flota.worker.runtime.execution.monitor import Record
 from flota.worker.standalone.records import Records
 from flota.worker.tasks.journal import Journal
 from flota.worker.volumes.store import BrokenVolume, Volumes

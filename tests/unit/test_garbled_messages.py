@@ -9,13 +9,13 @@ from itertools import pairwise
 
 import pytest
 
-from flota.cli.doctor import swarm as doctor
+from flota.admin.doctor import swarm as doctor
 from flota.manager.dispatcher.status import _is_news
-from flota.manager.task_status import note_download
-from flota.model import clones
-from flota.model.networks.listening_ports import LONG_TIMEOUT
+from flota.manager.reports.task_status import note_download
+from flota.specs.messages.status_phrases import causes_of, download_progress
+from flota.specs.networks.listening_ports import LONG_TIMEOUT
+from flota.specs.nodes import clones
 from flota.specs.rollout.port_hints import port_hint
-from flota.specs.status_phrases import causes_of, download_progress
 from flota.v1.local_pb2 import InfoResponse
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState, TaskStatus

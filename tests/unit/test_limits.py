@@ -22,18 +22,18 @@ import pytest
 from flota.base.files import tars
 from flota.manager.ca.certificates import LARGEST_REQUEST, Signer, create_request, create_root
 from flota.manager.dispatcher import sanitizing
-from flota.model.image_references import ImageReference
 from flota.overlay.dns import wire
 from flota.rpc.errors import InvalidArgument
+from flota.specs.images.image_references import ImageReference
 from flota.templates import Template, TemplateError, engine
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import NodeRole
+from flota.worker.images.distribution.signatures import signatures
 from flota.worker.images.errors import BadLayer, RegistryUnavailable
+from flota.worker.images.layers.unpack import unpack
 from flota.worker.images.registry.client import Registries
-from flota.worker.images.signatures import signatures
-from flota.worker.images.unpack import unpack
-from flota.worker.runtime import rootfs_paths
 from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.filesystem import rootfs_paths
 from tests.bounded import bounded
 from tests.unit.worker.images.making import entry, tar
 from tests.unit.worker.images.signing import Signatures

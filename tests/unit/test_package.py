@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.machine import installation
-from flota.cli.packaging.libraries import files_below
+from flota.admin.machine import installation
+from flota.admin.packaging.libraries import files_below
 
 ROOT = Path(__file__).resolve().parents[2]
 PROTO = ROOT / "proto/flota/v1"

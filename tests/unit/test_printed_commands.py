@@ -16,19 +16,19 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("flota", "manager", "overlay", "stacks", "worker")
 # Their tables hold templates for `str.format`, which gets quoted values or flota's own words.
 WITH_TEMPLATES = {
-    "flota/cli/help/habits.py",
-    "flota/cli/help/next_steps.py",
+    "flota/terminal/habits.py",
+    "flota/terminal/next_steps.py",
     "manager/problems/rules/node_conditions.py",
 }
 # They quote commands that flota runs itself, or the command of a container.
 WITH_SHLEX = {
     "flota/cli/commands/run.py",
-    "flota/cli/provisioning/ssh.py",
-    "flota/client/ssh.py",
-    "flota/dashboard/service_details.py",
+    "flota/admin/provisioning/ssh.py",
+    "flota/client/connection/ssh.py",
+    "flota/dashboard/services/service_details.py",
     "flota/integrations/git.py",
     "flota/lab/machine.py",
-    "flota/model/command_lines.py",
+    "flota/specs/messages/command_lines.py",
     "stacks/compose/canonical/simple_values.py",
     "worker/calls/reboots.py",
 }

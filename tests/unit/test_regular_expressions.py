@@ -23,13 +23,13 @@ LIMIT = 1.0
 # Modules whose expressions may be quadratic, and what they read. They are tried only on short texts.
 SHORT_INPUT = {
     "restic.preparation": "an error of restic",
-    "cli.typed_values": "an error of a manager, which fits into a gRPC status",
+    "terminal.typed_values": "an error of a manager, which fits into a gRPC status",
     "error_reasons": "the last 2,000 characters of an error",
-    "help.next_steps": "an error, on the command line of the user who caused it",
+    "terminal.next_steps": "an error, on the command line of the user who caused it",
     "foreign_firewalls": "a rule of the node's own firewall",
     "shipping.loki": "an error of Loki",
-    "runtime.oci": "an error of the container runtime",
-    "dashboard.pages": "comments in the dashboard's own templates; users' text is escaped",
+    "execution.oci": "an error of the container runtime",
+    "rendering.pages": "comments in the dashboard's own templates; users' text is escaped",
     "readiness.health": "the output of a health check, cut to its limit",
     "copies.open_files": "a file of /proc/PID/fdinfo",
 }

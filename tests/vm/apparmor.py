@@ -89,7 +89,11 @@ def _make(root: Path, target: Path) -> None:
         for library in re.findall(r"(/\S+) \(0x", run("ldd", str(program))):
             (root / library[1:]).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(library, root / library[1:])
-    own = [str(ROOT / ".venv/bin/python"), "-c", "from flota.worker.runtime.apparmor import profile; print(profile())"]
+    own = [
+        str(ROOT / ".venv/bin/python"),
+        "-c",
+        "from flota.worker.runtime.security.apparmor import profile; print(profile())",
+    ]
     (root / "profile").write_text(run(*own))
     (root / "init").write_text(INIT)
     (root / "init").chmod(0o755)

@@ -2,7 +2,7 @@
 # Print the path of a Python 3.15. If none is installed, put that of flota's package into .cache/python. Needs no root.
 set -euo pipefail
 cd -P "$(dirname "$0")/../.."
-version=$(cat .python-version) packaging=$PWD/flota/cli/packaging
+version=$(cat .python-version) packaging=$PWD/flota/admin/packaging
 folder=$PWD/.cache/python/$(cat "$packaging"/{python.toml,interpreter.py} | sha256sum | cut -c1-16)
 if [ ! -e "$folder" ]; then
   # Keep the installed Python that .venv has. Under sudo, PATH and HOME lead to none, and root would rebuild .venv.

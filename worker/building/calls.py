@@ -6,7 +6,7 @@ from typing import Any
 
 from flota.base import conditions
 from flota.rpc.errors import InvalidArgument
-from flota.specs.image_ownership import BUILT_FOR
+from flota.specs.images.image_ownership import BUILT_FOR
 from flota.v1.local_pb2 import (
     BuildImageMessage,
     BuildImageRequest,

@@ -13,11 +13,11 @@ from typing import BinaryIO
 from flota.base.background import in_thread, to_the_end
 from flota.base.files import path_checks
 from flota.base.files.complete_io import write_at
-from flota.model.text_files import NOT_TEXT, decoded
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST
 from flota.specs.dockerfile.patterns import IGNORING, Ignored
+from flota.specs.syntax.text_files import NOT_TEXT, decoded
 from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, BuildQuestion
 from flota.worker.building import archives, remote
 from flota.worker.building.cache_mounts import CacheMounts, key_of
@@ -25,8 +25,8 @@ from flota.worker.building.client import Client
 from flota.worker.building.kept_files import KeptFiles
 from flota.worker.building.steps import temporary_file
 from flota.worker.images.errors import FULL
-from flota.worker.runtime import mounts
-from flota.worker.runtime.rootfs_paths import resolve
+from flota.worker.runtime.filesystem import mounts
+from flota.worker.runtime.filesystem.rootfs_paths import resolve
 
 MAIN = ""
 # Maximum size of a context in bytes, both compressed and decompressed.

@@ -17,9 +17,10 @@ from flota.base.files.descriptors import Closing
 from flota.specs.dockerfile.modes import octal_mode, parse_mode
 from flota.worker.building import archives
 from flota.worker.building.sources import Entry, Source, attributes_of
-from flota.worker.images.attributes import chown, copy_attributes, set_time, set_xattr
-from flota.worker.runtime import rootfs_paths, users
-from flota.worker.runtime.rootfs_paths import resolve
+from flota.worker.images.layers.attributes import chown, copy_attributes, set_time, set_xattr
+from flota.worker.runtime.filesystem import rootfs_paths
+from flota.worker.runtime.filesystem.rootfs_paths import resolve
+from flota.worker.runtime.security import users
 
 type Owner = tuple[int, int]
 # Bytes that one archive of ADD may unpack to.

@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 
 from flota.base.background import in_thread
-from flota.model.image_references import ImageReference
 from flota.overlay import OverlayError
 from flota.rpc.errors import FlotaError
 from flota.specs.dockerfile import words
@@ -16,7 +15,8 @@ from flota.specs.dockerfile.context_paths import EVERYTHING, paths_read
 from flota.specs.dockerfile.mounts import origin_of
 from flota.specs.dockerfile.parser import DockerfileError, Instruction, Stage, parse_trigger
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, SCRATCH, Stages, context_name
-from flota.specs.image_ownership import why_refused
+from flota.specs.images.image_ownership import why_refused
+from flota.specs.images.image_references import ImageReference
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.worker.building import contexts, file_steps, remote, run_step, sources
 from flota.worker.building.configuration import Draft, timestamp

@@ -16,8 +16,8 @@ from pathlib import Path
 from flota.base.files.descriptors import Closing
 from flota.base.files.fingerprints import fingerprint
 from flota.v1.local_pb2 import BuildImageRequest
-from flota.worker.images.attributes import set_time
-from flota.worker.images.chroot_thread import confined
+from flota.worker.images.layers.attributes import set_time
+from flota.worker.images.layers.chroot_thread import confined
 
 # The fingerprints of this many files fit into one message. Files beyond the limit are sent in every build.
 MAX_KEPT_FILES = 200_000

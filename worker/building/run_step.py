@@ -10,11 +10,11 @@ from pathlib import Path
 
 from flota.base.background import cancel, in_thread, to_the_end
 from flota.base.files.descriptors import Closing
-from flota.model.error_reasons import Reason
-from flota.model.networks.network_options import BRIDGE, HOST, NONE
 from flota.rpc.errors import ResourceExhausted
 from flota.specs.dockerfile.mounts import RunMount, parse_mount
 from flota.specs.dockerfile.parser import Instruction, heredoc_of
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.networks.network_options import BRIDGE, HOST, NONE
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import Mount
@@ -25,8 +25,9 @@ from flota.worker.building.file_steps import inline_file
 from flota.worker.building.sources import absolute
 from flota.worker.building.steps import Build, Origins
 from flota.worker.images.config import ImageConfig
-from flota.worker.runtime import machine, mount_config
-from flota.worker.runtime.bundle import HostMount
+from flota.worker.runtime import machine
+from flota.worker.runtime.configuration import mount_config
+from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import Container, PlacedFile
 from flota.worker.runtime.workspace import Tree, Workspace
 

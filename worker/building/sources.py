@@ -16,7 +16,7 @@ from pathlib import Path
 from flota.base.files import path_checks
 from flota.base.files.fingerprints import content_digest
 from flota.specs.dockerfile.patterns import Patterns, has_wildcards, name_pattern
-from flota.worker.runtime.rootfs_paths import resolve
+from flota.worker.runtime.filesystem.rootfs_paths import resolve
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,7 +35,7 @@ from flota.base.files import path_checks
 from flota.base.files.complete_io import raise_if_disk_error, read_attribute
 from flota.base.files.tars import BoundedTar
 from flota.worker.files.chroot import enter, keep_only_file_capabilities
-from flota.worker.runtime.users import Account, UnknownAccount, resolve
+from flota.worker.runtime.security.users import Account, UnknownAccount, resolve
 
 MISSING, UNFIT = 2, 3
 _OPAQUE, _REDIRECT, _CAPABILITY = "trusted.overlay.opaque", "trusted.overlay.redirect", "security.capability"

@@ -8,11 +8,11 @@ from copy import deepcopy
 from typing import Any, Protocol
 
 from flota.base.background import cancel
-from flota.model.task_states import is_running, short_name, task_name
 from flota.reverse_proxy.traffic import Traffic
 from flota.rpc.calls import first_message
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.services.task_names import BadTaskName, TaskResolver
+from flota.specs.task_states import is_running, short_name, task_name
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import (
@@ -39,10 +39,10 @@ from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.calls.attaching import HeldConnections, attach
 from flota.worker.calls.copying import copy
 from flota.worker.calls.forwarding import Connect, forward
-from flota.worker.runtime import processes
+from flota.worker.runtime.configuration.exec_spec import Execution
 from flota.worker.runtime.container import BadContainer, ContainerError, signal_number
-from flota.worker.runtime.exec import STDERR, CannotRun, Command, Size
-from flota.worker.runtime.exec_spec import Execution
+from flota.worker.runtime.execution import processes
+from flota.worker.runtime.execution.exec import STDERR, CannotRun, Command, Size
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.tasks.clients import Clients
 from flota.worker.tasks.state_machine import is_over

@@ -14,13 +14,13 @@ from flota.base import conditions
 from flota.base.background import cancel, essential, lasting
 from flota.base.conditions import Code
 from flota.base.files import small_files
-from flota.model.networks.network_devices import reported
-from flota.model.task_states import is_replica
 from flota.overlay import Network
 from flota.reverse_proxy.controller import ReverseProxy
 from flota.rpc.auth.identity import Identity
+from flota.specs.networks.network_devices import reported
 from flota.specs.networks.packet_filters import can_filter
-from flota.specs.node_memory import system_reserve
+from flota.specs.nodes.node_memory import system_reserve
+from flota.specs.task_states import is_replica
 from flota.v1.objects_pb2 import NodeDescription, NodeReach
 from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, TaskState, TaskStatus

@@ -16,7 +16,7 @@ from flota.integrations.take_over_journal import handed_back
 from flota.overlay.kernel.namespaces import sysctl
 from flota.v1.types_pb2 import GenericResource, RemovedVolume, Volume
 from flota.worker.calls.reboots import installs_packages, is_reboot_required
-from flota.worker.runtime import cdi
+from flota.worker.runtime.configuration import cdi
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.store import Volumes
 

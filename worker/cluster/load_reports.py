@@ -11,9 +11,9 @@ import grpc.aio
 import structlog
 
 from flota.base.background import cancel, lasting, until_any_set
-from flota.model.task_states import is_terminal, is_wanted
 from flota.reverse_proxy.distances import Ping
 from flota.reverse_proxy.traffic import Traffic
+from flota.specs.task_states import is_terminal, is_wanted
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.load_pb2 import ReportLoadRequest
 from flota.v1.load_pb2_grpc import LoadStub

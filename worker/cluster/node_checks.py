@@ -20,8 +20,8 @@ from flota.overlay.reconciliation.ingress_namespace import Ingress
 from flota.specs.syntax.units import format_size
 from flota.worker.agent.node_pressure import RELIEF, disk_thresholds
 from flota.worker.cluster.take_overs import check_take_overs
-from flota.worker.runtime.memory_groups import MemoryGroups
-from flota.worker.runtime.usage import read_number
+from flota.worker.runtime.cgroups.memory_groups import MemoryGroups
+from flota.worker.runtime.cgroups.usage import read_number
 from flota.worker.tasks.tasks import Tasks
 
 # Seconds between checks. A condition is listed only after conditions.PERSISTENCE, so two consecutive checks must find

@@ -14,9 +14,9 @@ from prometheus_client.registry import Collector
 
 from flota.base.metrics.exposition import WrittenFamily
 from flota.base.wall_time import age_of, wall_time
-from flota.model import ids
-from flota.model.container_labels import container_labels
-from flota.model.task_states import task_name
+from flota.specs import ids
+from flota.specs.containers.container_labels import container_labels
+from flota.specs.task_states import task_name
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import TaskStatus

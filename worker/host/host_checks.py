@@ -14,7 +14,7 @@ from flota.base import conditions
 from flota.base.background import to_the_end
 from flota.base.conditions import Code
 from flota.worker.host import kernel_settings
-from flota.worker.runtime.helper_groups import HelperGroups
+from flota.worker.runtime.cgroups.helper_groups import HelperGroups
 from flota.worker.runtime.machine import RuntimeUnavailable, is_system_service
 from flota.worker.runtime.runtime import Runtime
 

@@ -3,12 +3,10 @@
 Other packages use `ImageStore` (store.py); `ImageCalls` (calls.py) is its part of the Agent service. From the wire to
 the mount:
 
-    uploads             parts ──► a file, compressed ──► plain (compression)
-    archives            OCI layout, docker save ──► images for this platform (platforms), offsets of layers (contents)
-    importing           a root file system and instructions (changes) ──► an image
-    layers              each missing layer, once ──► unpack (chunks, attributes) ──► a directory
-    adding              an image with its layers ──► the index (exporting: the reverse, to an archive or a registry)
-    index_store         the stored images (index ──► index.json; catalogue: by name, digest, id)
-    garbage_collection  reference counts, and removal (gc_policy: automatic; checkpoints: under restored managers)
-    pull_policy         whether the local copy suffices; otherwise sources: a registry or other nodes (pull)
+    distribution/  whether the local copy suffices; otherwise a pull from registry/ or from other nodes (peer_transfer/)
+    archives/      an upload: an OCI layout, `docker save` or a root file system ──► images for this platform
+    layers/        each missing layer, once ──► a directory
+    adding.py      an image with its layers ──► the index
+    index/         the stored images in index.json, by name, digest and id
+    removal/       reference counts, and removal on request or by policy
 """

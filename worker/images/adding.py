@@ -11,18 +11,18 @@ from flota.v1.local_pb2 import (
     Image,
     ImportImageRequest,
 )
-from flota.worker.images import archives
-from flota.worker.images.archives import FoundImage
+from flota.worker.images.archives import archives
+from flota.worker.images.archives.archives import FoundImage
+from flota.worker.images.archives.contents import TarContents
+from flota.worker.images.archives.importing import Import
+from flota.worker.images.archives.uploads import make_plain, receive
 from flota.worker.images.blocking import in_thread
 from flota.worker.images.committing import Commit, CommitOptions
-from flota.worker.images.contents import TarContents
 from flota.worker.images.errors import as_api_errors
-from flota.worker.images.importing import Import
-from flota.worker.images.index import ImageRecord
-from flota.worker.images.index_store import IndexStore
-from flota.worker.images.layers import Layers
+from flota.worker.images.index.index import ImageRecord
+from flota.worker.images.index.index_store import IndexStore
+from flota.worker.images.layers.layers import Layers
 from flota.worker.images.platforms import MachinePlatform
-from flota.worker.images.uploads import make_plain, receive
 
 
 class Adding:

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, BinaryIO, NoReturn
 
-from flota.model.go_json import CONTAINER_CONFIG, IMAGE_CONFIG, read_json
 from flota.rpc.errors import Internal, InvalidArgument
-from flota.worker.images import changes
-from flota.worker.images.archives import FoundImage
+from flota.specs.docker_api.go_json import CONTAINER_CONFIG, IMAGE_CONFIG, read_json
+from flota.worker.images.archives import changes
+from flota.worker.images.archives.archives import FoundImage
+from flota.worker.images.archives.contents import Extent
+from flota.worker.images.archives.importing import digest_of_tar, name_of
 from flota.worker.images.config import ImageConfig
-from flota.worker.images.contents import Extent
-from flota.worker.images.importing import digest_of_tar, name_of
 
 
 @dataclass(frozen=True)

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.model.go_json import IMAGE_CONFIG, read_json
-from flota.specs.container_settings import command_words, entrypoint_words, volume_paths
+from flota.specs.containers.container_settings import command_words, entrypoint_words, volume_paths
+from flota.specs.docker_api.go_json import IMAGE_CONFIG, read_json
 from flota.v1.types_pb2 import HealthConfig
 
 

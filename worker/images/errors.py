@@ -4,7 +4,6 @@ import errno
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from flota.model.error_reasons import Reason
 from flota.rpc.errors import (
     FailedPrecondition,
     Internal,
@@ -14,7 +13,8 @@ from flota.rpc.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from flota.worker.images.compression import Damaged
+from flota.specs.messages.error_reasons import Reason
+from flota.worker.images.layers.compression import Damaged
 
 # The errno of an OSError when the disk is full.
 FULL = (errno.ENOSPC, errno.EDQUOT)

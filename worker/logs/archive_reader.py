@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from flota.specs.log_lines import Line
+from flota.specs.logs.log_lines import Line
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs.merging import BATCH, TO_THE_END, Reader, TaskLog, positions_of, take_until
 from flota.worker.logs.retention import ArchivedLog

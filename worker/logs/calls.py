@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from flota.base.files import path_checks
-from flota.model.stack_names import allows
+from flota.specs.stacks.stack_names import allows
 from flota.v1.logs_pb2 import PurgeLogsResponse, PurgeNodeLogsRequest
 from flota.worker.logs.archive import Archive
 from flota.worker.logs.merging import TaskLog

@@ -7,8 +7,8 @@ line.
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from flota.specs.log_search import searched_forms, without_escape_codes
-from flota.specs.patterns import Pattern
+from flota.specs.logs.log_search import searched_forms, without_escape_codes
+from flota.specs.syntax.patterns import Pattern
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.search import LineFilter

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Protocol
 
 from flota.base.wall_time import wall_time_ns
-from flota.specs.log_cursor import Position, position_of
-from flota.specs.log_lines import Line, Source
+from flota.specs.logs.log_cursor import Position, position_of
+from flota.specs.logs.log_lines import Line, Source
 from flota.v1.logs_pb2 import LogOptions, LogPosition, LogStream
 from flota.worker.logs.entries import LogEntry, Parser
 from flota.worker.logs.files import LogFile

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 from flota.base.wall_time import wall_time_ns
-from flota.specs.log_lines import pack, parts
+from flota.specs.logs.log_lines import pack, parts
 from flota.v1.logs_pb2 import LogOptions, SubscribeLogsMessage
 from flota.worker.logs.changes import Changes
 from flota.worker.logs.merging import Reader, TaskLog, merged

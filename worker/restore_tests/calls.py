@@ -22,8 +22,8 @@ from flota.rpc.errors import FailedPrecondition
 from flota.v1.backups_pb2 import RestoreSnapshotRequest, RunTestMessage, RunTestRequest
 from flota.worker.files import private_directories
 from flota.worker.restore_tests.scratch_container import Trial
-from flota.worker.runtime import mounts
 from flota.worker.runtime.container import ContainerError, ContainerState
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.volumes import space

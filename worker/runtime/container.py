@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 
-from flota.model.error_reasons import Reason
 from flota.overlay import Sandbox
-from flota.specs.status_phrases import NON_ZERO_EXIT, OOM_AT_LIMIT, OOM_ON_NODE
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.messages.status_phrases import NON_ZERO_EXIT, OOM_AT_LIMIT, OOM_ON_NODE
 from flota.v1.containers_pb2 import HostOptions
 from flota.v1.objects_pb2 import Task
 from flota.worker.images.config import ImageConfig

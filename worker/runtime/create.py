@@ -21,44 +21,36 @@ from flota.base.fairness import FairLimiter
 from flota.base.files import small_files
 from flota.base.files.path_checks import exists
 from flota.base.threads import Threads
-from flota.model.task_states import task_name
-from flota.model.volumes.kept_files import NAMED
-from flota.model.volumes.volume_labels import DATA_FOLDER
 from flota.specs.rules.mounts import fault_of_options
+from flota.specs.task_states import task_name
+from flota.specs.volumes.kept_files import NAMED
+from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.v1.types_pb2 import Mount
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
-from flota.worker.runtime import (
-    bundle,
-    cdi,
-    devices,
+from flota.worker.runtime.cgroups.cgroups import Cgroups
+from flota.worker.runtime.configuration import bundle, cdi, devices, host_options, mount_config
+from flota.worker.runtime.configuration.bundle import HostMount
+from flota.worker.runtime.container import BadContainer, BadProgram, Container
+from flota.worker.runtime.execution import entrypoint, monitor, start_failures
+from flota.worker.runtime.execution.monitor import Record
+from flota.worker.runtime.execution.oci import Program
+from flota.worker.runtime.filesystem import (
     engine_socket,
-    entrypoint,
-    host_options,
-    image_volumes,
-    monitor,
-    mount_config,
     mount_points,
     mounted_passwd,
     mounts,
     network_shares,
-    new_volumes,
-    project_mounts,
     rootfs,
     rootfs_paths,
-    start_failures,
 )
-from flota.worker.runtime.bundle import HostMount
-from flota.worker.runtime.cgroups import Cgroups
-from flota.worker.runtime.container import BadContainer, BadProgram, Container
-from flota.worker.runtime.image_lookups import ImageLookups
+from flota.worker.runtime.filesystem.image_lookups import ImageLookups
+from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 from flota.worker.runtime.machine import Machine
-from flota.worker.runtime.monitor import Record
-from flota.worker.runtime.oci import Program
-from flota.worker.runtime.rootfs import ContainerPaths
-from flota.worker.runtime.seccomp_cache import Filters
-from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.runtime.users import Account
+from flota.worker.runtime.security.seccomp_cache import Filters
+from flota.worker.runtime.security.user_namespace import UserNamespace
+from flota.worker.runtime.security.users import Account
+from flota.worker.runtime.storage import image_volumes, new_volumes, project_mounts
 from flota.worker.volumes import driver_mounts
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.store import Volumes

@@ -6,7 +6,7 @@ from weakref import WeakValueDictionary
 from flota.worker.runtime.container import (
     ContainerError,
 )
-from flota.worker.runtime.monitor import Monitored
+from flota.worker.runtime.execution.monitor import Monitored
 
 
 class KnownContainers(dict[str, Monitored]):

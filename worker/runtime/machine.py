@@ -12,7 +12,8 @@ from pathlib import Path
 from flota.base.files import path_checks
 from flota.specs.limits import ULIMITS
 from flota.v1.types_pb2 import ResourceRequirements
-from flota.worker.runtime import capabilities, limits
+from flota.worker.runtime.configuration import limits
+from flota.worker.runtime.security import capabilities
 
 CGROUPS = Path("/sys/fs/cgroup")
 _SECCOMP = Path("/proc/sys/kernel/seccomp")

@@ -32,8 +32,8 @@ from flota.base.files.path_checks import exists
 from flota.base.notifier import Notifier
 from flota.base.threads import Threads
 from flota.base.timer_alignment import aligned
-from flota.model.volumes.kept_files import NAMED
 from flota.specs.limits import CGROUP_REMEDY
+from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
@@ -41,26 +41,14 @@ from flota.v1.types_pb2 import ResourceRequirements
 from flota.worker.files import private_directories
 from flota.worker.logs.rotation import Rotation, Rule
 from flota.worker.logs.shipping.shipper import Shipper
-from flota.worker.runtime import (
-    apparmor,
-    cdi,
-    cgroup_tuning,
-    debug_target,
-    image_volumes,
-    left_files,
-    limits,
-    machine,
-    mounts,
-    project_mounts,
-    rootfs,
-    stale_sockets,
-    start_failures,
-    user_namespace,
-    written_copies,
-)
-from flota.worker.runtime.capabilities import effective
-from flota.worker.runtime.cgroups import Cgroups
-from flota.worker.runtime.commands import Commands
+from flota.worker.runtime import machine
+from flota.worker.runtime.cgroups import cgroup_tuning
+from flota.worker.runtime.cgroups.cgroups import Cgroups
+from flota.worker.runtime.cgroups.memory_groups import MemoryGroups, Shortage
+from flota.worker.runtime.cgroups.pause import Freezer
+from flota.worker.runtime.cgroups.usage import Gauges
+from flota.worker.runtime.configuration import cdi, debug_target, limits
+from flota.worker.runtime.configuration.exec_spec import Execution
 from flota.worker.runtime.container import (
     BadContainer,
     Container,
@@ -72,21 +60,23 @@ from flota.worker.runtime.container import (
     Running,
 )
 from flota.worker.runtime.create import Maker, rotation_of
-from flota.worker.runtime.directories import Directories, unmount_and_delete
-from flota.worker.runtime.exec_spec import Execution
+from flota.worker.runtime.execution import start_failures
+from flota.worker.runtime.execution.commands import Commands
+from flota.worker.runtime.execution.monitor import Monitored, Record, boot_id
+from flota.worker.runtime.execution.oci import Program
+from flota.worker.runtime.execution.processes import Completed
+from flota.worker.runtime.execution.watchdogs import Watchdogs
+from flota.worker.runtime.filesystem import mounts, rootfs, stale_sockets
+from flota.worker.runtime.filesystem.directories import Directories, unmount_and_delete
+from flota.worker.runtime.filesystem.rootfs import ContainerPaths
+from flota.worker.runtime.filesystem.roots import Roots
 from flota.worker.runtime.known_containers import KnownContainers
 from flota.worker.runtime.machine import RuntimeUnavailable
-from flota.worker.runtime.memory_groups import MemoryGroups, Shortage
-from flota.worker.runtime.monitor import Monitored, Record, boot_id
-from flota.worker.runtime.oci import Program
-from flota.worker.runtime.pause import Freezer
-from flota.worker.runtime.processes import Completed
-from flota.worker.runtime.rootfs import ContainerPaths
-from flota.worker.runtime.roots import Roots
-from flota.worker.runtime.seccomp_cache import Filters
-from flota.worker.runtime.usage import Gauges
-from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.runtime.watchdogs import Watchdogs
+from flota.worker.runtime.security import apparmor, user_namespace
+from flota.worker.runtime.security.capabilities import effective
+from flota.worker.runtime.security.seccomp_cache import Filters
+from flota.worker.runtime.security.user_namespace import UserNamespace
+from flota.worker.runtime.storage import image_volumes, left_files, project_mounts, written_copies
 from flota.worker.runtime.workspace import Workspace
 from flota.worker.volumes import saved
 from flota.worker.volumes.filling import copy_up

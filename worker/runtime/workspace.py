@@ -13,12 +13,14 @@ from pathlib import Path
 from flota.base.background import in_thread, to_the_end
 from flota.base.files import path_checks
 from flota.base.processes import programs
-from flota.worker.runtime import bundle, mount_config, mount_points, mounts, processes, rootfs, rootfs_paths
-from flota.worker.runtime.bundle import HostMount
+from flota.worker.runtime.configuration import bundle, mount_config
+from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import Container
 from flota.worker.runtime.create import Maker
-from flota.worker.runtime.image_lookups import ImageLookups
-from flota.worker.runtime.rootfs import ContainerPaths
+from flota.worker.runtime.execution import processes
+from flota.worker.runtime.filesystem import mount_points, mounts, rootfs, rootfs_paths
+from flota.worker.runtime.filesystem.image_lookups import ImageLookups
+from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 
 _CHUNK = 32 << 10
 

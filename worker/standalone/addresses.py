@@ -3,8 +3,8 @@
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator
 
-from flota.model.error_reasons import Reason
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
+from flota.specs.messages.error_reasons import Reason
 from flota.v1.objects_pb2 import Network
 
 type Address = ipaddress.IPv4Address | ipaddress.IPv6Address

@@ -18,12 +18,12 @@ from typing import Protocol
 import structlog
 
 from flota.base.background import to_the_end
-from flota.model.ids import container_id
-from flota.model.networks.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED
-from flota.model.task_states import task_name
 from flota.overlay import NotAttached, Sandbox
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.ids import container_id
+from flota.specs.networks.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED
 from flota.specs.networks.subnets import is_chosen
+from flota.specs.task_states import task_name
 from flota.v1.dispatcher_pb2 import AssignmentChange, LocalSubnets, NetworkPeer
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec

@@ -11,9 +11,9 @@ from random import SystemRandom
 from typing import Any
 
 from flota.base.background import cancel
-from flota.model.generated_names import made_up_name
-from flota.model.networks.network_options import BRIDGE, PREDEFINED, SHARED
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound
+from flota.specs.generated_names import made_up_name
+from flota.specs.networks.network_options import BRIDGE, PREDEFINED, SHARED
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import Mount, TaskStatus

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 
 import structlog
 
-from flota.model.networks.network_options import BRIDGE
-from flota.model.task_states import task_name
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.networks.network_options import BRIDGE
+from flota.specs.task_states import task_name
 from flota.v1.containers_pb2 import HostOptions, Link, PlainContainer
 from flota.v1.objects_pb2 import Task
 from flota.worker.standalone import links

@@ -6,8 +6,8 @@ Links on other networks are DNS names (overlay/dns/resolver.py).
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from flota.model.host_lines import written
-from flota.model.task_states import task_name
+from flota.specs.containers.host_lines import written
+from flota.specs.task_states import task_name
 from flota.v1.containers_pb2 import Link
 from flota.v1.objects_pb2 import Task
 

@@ -18,11 +18,11 @@ import structlog
 
 from flota.base.background import cancel
 from flota.base.backoff import Backoff
-from flota.model.error_reasons import Reason
-from flota.model.networks.network_options import HOST, NONE, PREDEFINED, SHARED
-from flota.model.task_states import task_name
 from flota.overlay import NotAttached, OverlayError
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.networks.network_options import HOST, NONE, PREDEFINED, SHARED
+from flota.specs.task_states import task_name
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NetworkAttachment, NetworkAttachmentConfig

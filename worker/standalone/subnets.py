@@ -5,12 +5,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
-from flota.model.networks.address_ranges import parsed
-from flota.model.networks.network_options import is_in_lan
-from flota.model.networks.node_reach import OWN_RANGE_IPV6
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.specs.errors import SpecError
+from flota.specs.networks.address_ranges import parsed
 from flota.specs.networks.local_subnets import DOCKER, Source
+from flota.specs.networks.network_options import is_in_lan
+from flota.specs.networks.node_reach import OWN_RANGE_IPV6
 from flota.specs.rules.network import Subnet, check_network
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig

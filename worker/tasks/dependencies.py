@@ -16,9 +16,9 @@ from flota.v1.containers_pb2 import HostOptions
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.images.config import ImageConfig
+from flota.worker.runtime.configuration.exec_spec import Execution
 from flota.worker.runtime.container import Container, Exit, PlacedFile, Running
-from flota.worker.runtime.exec_spec import Execution
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.tasks.deferred_cleanup import Endings
 from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.template import NodeFacts

@@ -16,8 +16,8 @@ from flota.base.background import cancel, to_the_end
 from flota.specs.services.hooks import runs_hooks
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import Hook
+from flota.worker.runtime.configuration.exec_spec import Execution
 from flota.worker.runtime.container import Container, ContainerError, ContainerState
-from flota.worker.runtime.exec_spec import Execution
 from flota.worker.tasks.dependencies import Containers
 
 _log = structlog.get_logger("tasks")

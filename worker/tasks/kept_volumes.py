@@ -5,12 +5,12 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from flota.base.background import cancel, wait_at_most
-from flota.model.volumes.kept_files import NAMED
 from flota.specs.volumes.image_volumes import mount_at
+from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.worker.runtime.container import ContainerError
-from flota.worker.runtime.image_volumes import is_kept
+from flota.worker.runtime.storage.image_volumes import is_kept
 from flota.worker.tasks.dependencies import Containers
 from flota.worker.tasks.status import StatusTracker
 

@@ -1,6 +1,6 @@
 """Log settings of a container from its log driver and options. Pure, except that it checks for journald.
 
-flota.model.log_drivers defines the drivers and their options. A log has up to `max-file` files of `max-size` bytes
+flota.specs.logs.log_drivers defines the drivers and their options. A log has up to `max-file` files of `max-size` bytes
 each, and `compress` compresses the full ones. A remote driver ships from local files, with the same default limits as
 Docker's cache for `docker logs`.
 """
@@ -8,7 +8,7 @@ Docker's cache for `docker logs`.
 from pathlib import Path
 
 from flota.base.files import path_checks
-from flota.model import log_drivers
+from flota.specs.logs import log_drivers
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime.container import BadContainer, Log
 

@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 
 from flota.overlay import OverlayError, Sandbox
-from flota.specs.container_settings import command_line
-from flota.specs.image_ownership import why_refused
+from flota.specs.containers.container_settings import command_line
+from flota.specs.images.image_ownership import why_refused
 from flota.specs.rules.images import same_registry
 from flota.specs.volumes.swaps import node_volume_names
 from flota.v1.objects_pb2 import Task

@@ -4,8 +4,8 @@ The task keeps its id and addresses, so other nodes still reach it. Like a repla
 and inherits its slot's counts of attempts and short runs. Times are Unix seconds.
 """
 
-from flota.model.task_states import is_sent_as_set_aside
 from flota.specs.services.restart_policy import delay_after, short_runs_after
+from flota.specs.task_states import is_sent_as_set_aside
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import RestartPolicy, TaskStatus
 from flota.worker.tasks.state_machine import COMPLETE, ENDINGS, Outcome

@@ -9,15 +9,15 @@ from dataclasses import dataclass
 
 import structlog
 
-from flota.model.volumes.kept_files import NAMED
 from flota.specs.sort_keys import slot_order
 from flota.specs.volumes.image_volumes import ending_volumes, is_disposable
+from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.images.errors import ImageNotFound
 from flota.worker.runtime.container import ContainerError
-from flota.worker.runtime.image_volumes import is_kept
+from flota.worker.runtime.storage.image_volumes import is_kept
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.volumes.saved import labels_for, name_for
 

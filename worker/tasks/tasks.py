@@ -15,11 +15,11 @@ import structlog
 
 from flota.base.background import cancel
 from flota.base.fairness import current_owner
-from flota.model.networks.listening_ports import (
+from flota.specs.access.ownership import queue_owner
+from flota.specs.networks.listening_ports import (
     reported_ports,
 )
-from flota.model.task_states import is_sent_as_set_aside, short_name
-from flota.specs.ownership import queue_owner
+from flota.specs.task_states import is_sent_as_set_aside, short_name
 from flota.specs.volumes.writers import data_binds, written_mounts
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from urllib.parse import quote
 
-from flota.model.error_texts import shortened
-from flota.model.ids import container_id
-from flota.model.networks.network_options import HOST
+from flota.specs.ids import container_id
+from flota.specs.messages.error_texts import shortened
+from flota.specs.networks.network_options import HOST
 from flota.specs.services.secret_variables import secrets_in
 from flota.specs.services.task_templates import (
     FIELD_STEPS,

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, suppress
 import structlog
 
 from flota.base.background import cancel
-from flota.model.task_states import is_release, is_replica
+from flota.specs.task_states import is_release, is_replica
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime.container import ContainerError
 from flota.worker.tasks.dependencies import Containers

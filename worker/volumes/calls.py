@@ -8,8 +8,8 @@ import subprocess
 from functools import partial
 from typing import Any
 
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import Internal, InvalidArgument
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1 import types_pb2 as types
 from flota.v1.local_pb2 import (
     CreateVolumeRequest,
@@ -22,7 +22,7 @@ from flota.v1.local_pb2 import (
     RemoveVolumeResponse,
 )
 from flota.worker.engine_events import EventSource
-from flota.worker.images.unpack import total_size
+from flota.worker.images.layers.unpack import total_size
 from flota.worker.labels import has_labels
 from flota.worker.runtime.container import BadContainer
 from flota.worker.volumes import driver_mounts, failure_marks

@@ -18,10 +18,10 @@ import structlog
 from flota.base.background import in_thread, to_the_end
 from flota.base.files.durable_files import sync_directory, write_durably
 from flota.base.files.path_checks import exists, matching
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.specs.volumes.states import lacks, needs_choice
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.types_pb2 import WriteFailure
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
@@ -29,7 +29,7 @@ from flota.v1.volume_transfers_pb2 import (
     ReceiveVolumeRequest,
     RetireVolumeRequest,
 )
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import failure_marks, histories, space, storage_markers
 from flota.worker.volumes.failure_marks import Mark
 from flota.worker.volumes.identities import refusal

@@ -20,7 +20,7 @@ from contextlib import suppress
 from flota.base.files.complete_io import raise_if_disk_error, read_at, write_at
 from flota.base.files.descriptors import Closing
 from flota.worker.files.chroot import enter
-from flota.worker.images.attributes import chown, copy_attributes, set_time
+from flota.worker.images.layers.attributes import chown, copy_attributes, set_time
 
 _CHUNK = 1 << 20
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW

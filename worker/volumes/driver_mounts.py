@@ -15,10 +15,10 @@ from pathlib import Path
 
 from flota.base import linux_calls
 from flota.base.files.descriptors import Closing
-from flota.specs.passwords import hidden, hidden_in_text
+from flota.specs.access.passwords import hidden, hidden_in_text
 from flota.specs.rules.mounts import DRIVER_OPTIONS
-from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError
+from flota.worker.runtime.execution import processes
 
 _LIMIT = 30.0
 _WINDOWS = ("cifs", "smb3")

@@ -9,9 +9,10 @@ from flota.base.background import in_thread
 from flota.base.files.durable_files import write_durably
 from flota.base.files.path_checks import exists, is_dir
 from flota.base.processes import memory_budgets
-from flota.worker.runtime import network_shares, processes
 from flota.worker.runtime.container import ContainerError
-from flota.worker.runtime.user_namespace import UserNamespace
+from flota.worker.runtime.execution import processes
+from flota.worker.runtime.filesystem import network_shares
+from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.volumes import storage_markers
 from flota.worker.volumes.copy_up import has_data
 

@@ -9,7 +9,7 @@ import os
 import threading
 from pathlib import Path
 
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes.transfer import system, tree
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePosixPath
 
-from flota.specs.container_settings import absolute_path
+from flota.specs.containers.container_settings import absolute_path
 from flota.v1.types_pb2 import HiddenVolume, Mount
 
 

@@ -16,15 +16,15 @@ from flota.base.files.complete_io import retried
 from flota.base.files.durable_files import write_durably
 from flota.base.files.format_versions import Unreadable, parse_message
 from flota.base.files.path_checks import is_symlink
-from flota.model.command_lines import shell_words
-from flota.model.volumes.volume_labels import ANONYMOUS
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.volumes.lineage import OLDER_THAN_COPY, difference, is_removed
 from flota.specs.volumes.states import is_before_copy
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.specs.volumes.writers import may_be_local
 from flota.v1 import types_pb2 as types
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import VolumeLineage
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import storage_markers
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.record import BrokenVolume, Volume

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from flota.base.files import path_checks
 from flota.specs.volumes.free_space import Size
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 
 # The start of the names of backups' directories in STATE/volumes.
 PREFIX = ".backup-"

@@ -2,9 +2,9 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from flota.model.volumes.volume_labels import ANONYMOUS, SAVED_RUN_TIME
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.kept_names import original_of, service_of_saved
+from flota.specs.volumes.volume_labels import ANONYMOUS, SAVED_RUN_TIME
 from flota.worker.volumes.record import Volume
 
 type AskManagers = Callable[[list[str]], Awaitable[Mapping[str, str]]]

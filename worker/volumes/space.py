@@ -12,8 +12,8 @@ from pathlib import Path
 
 from flota.base.files.descriptors import Closing
 from flota.base.files.disk_reserve import beyond_reserve, while_space_remains
-from flota.model.error_reasons import Reason
-from flota.specs.status_phrases import NO_ROOM
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.messages.status_phrases import NO_ROOM
 from flota.specs.volumes.free_space import Size, shortage
 from flota.worker.volumes import idle_snapshots
 from flota.worker.volumes.transfer import frames

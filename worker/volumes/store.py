@@ -31,17 +31,17 @@ from flota.base.files import file_systems
 from flota.base.files.durable_files import sync_directory, write_durably
 from flota.base.files.format_versions import Unreadable, existing, json_text, read_json, to_dataclass
 from flota.base.files.path_checks import is_dir, matching
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
-from flota.specs.passwords import hidden
+from flota.specs.access.passwords import hidden
 from flota.specs.rules.mounts import fault_of_options
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1 import types_pb2 as types
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount, OnLoss
 from flota.worker.files import private_directories
-from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
-from flota.worker.runtime.user_namespace import UserNamespace
+from flota.worker.runtime.filesystem import mounts, network_shares
+from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.volumes import driver_mounts, histories, import_records, pruning, storage_markers
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import copy_up, note_seed

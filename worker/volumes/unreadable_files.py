@@ -17,7 +17,7 @@ from pathlib import Path
 from flota.base.background import until_any_set
 from flota.base.files.durable_files import write_durably
 from flota.base.files.format_versions import Unreadable, json_text, read_json
-from flota.worker.runtime import mounts, network_shares
+from flota.worker.runtime.filesystem import mounts, network_shares
 from flota.worker.volumes.record import Volume
 from flota.worker.volumes.transfer import attributes, tree
 

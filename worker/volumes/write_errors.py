@@ -26,7 +26,7 @@ from flota.base.files.format_versions import existing, json_text
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes.kept_names import original_of
 from flota.v1.types_pb2 import WriteFailure
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import failure_marks
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.failure_marks import Mark

@@ -1,8 +1,8 @@
 """The memory budgets of the programs that flota starts, and how a program enters its budget's control group.
 
-The worker creates the cgroups and sets their limits (worker/runtime/helper_groups.py). A child joins its cgroup itself,
-before exec, so that all its memory and children are counted. Joining can block for seconds in the kernel, so the
-parent's event loop must not do it.
+The worker creates the cgroups and sets their limits (worker/runtime/cgroups/helper_groups.py). A child joins its
+cgroup itself, before exec, so that all its memory and children are counted. Joining can block for seconds in the
+kernel, so the parent's event loop must not do it.
 """
 
 import os

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from flota.cli.failures import CommandFailed
+from flota.terminal.failures import CommandFailed
 
 
 def check_replaceable(path: Path) -> None:

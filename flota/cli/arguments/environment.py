@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Mapping
 from typing import BinaryIO
 
-from flota.cli.arguments.content import read_limited
-from flota.cli.failures import BadFlag
-from flota.cli.output.screen import echo
-from flota.client.formatting import ellipsis
-from flota.model.text_files import decoded
+from flota.client.text.formatting import ellipsis
 from flota.specs.errors import BadValue
+from flota.specs.syntax.text_files import decoded
+from flota.terminal.content import read_limited
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
 
 _FORM = "KEY=VALUE or KEY is needed, without spaces in KEY"
 _MAX_QUOTED = 200

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from flota.cli.failures import BadFlag
-from flota.cli.output.screen import echo
 from flota.specs.docker_api.filters import FLAGS, FilterValues
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
 lazy from flota.specs.errors import did_you_mean
 
 _BY_PREFIX = ("id", "name", "route", "run", "image", "url")

@@ -8,10 +8,10 @@ import click
 
 from flota.base.wall_time import wall_time
 from flota.cli.arguments.options import all_of, no_resolve_option
-from flota.cli.failures import BadFlag
+from flota.terminal.failures import BadFlag
 lazy from flota.cli.arguments.times import parse_since
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.specs.log_search import set_search
+lazy from flota.specs.logs.log_search import set_search
 lazy from flota.v1.logs_pb2 import LogOptions
 
 

@@ -9,13 +9,13 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from flota.cli.arguments.filters import Filters
-from flota.cli.output.screen import echo
 from flota.client import lookup
+from flota.terminal.output.screen import echo
 from flota.v1.objects_pb2 import Service, Task
-lazy from flota.cli.session import Session
 lazy from flota.specs.docker_api.filters import Table, check, select
 lazy from flota.specs.docker_api.swarm_filters import SERVICES, TASKS
-lazy from flota.specs.patterns import Pattern
+lazy from flota.specs.syntax.patterns import Pattern
+lazy from flota.terminal.session import Session
 
 # The characters of names and ids. A value with any other character is a regular expression.
 _PLAIN = re.compile(r"[\w.-]*")

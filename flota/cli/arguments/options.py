@@ -7,8 +7,8 @@ from typing import Any, cast
 import click
 
 from flota.cli.completion import one_of
-from flota.cli.failures import BadFlag
 from flota.specs.settings.row import Setting
+from flota.terminal.failures import BadFlag
 lazy from flota.cli.arguments.filters import Filters
 lazy from flota.specs.errors import BadValue
 lazy from flota.specs.syntax.units import NANO, parse_duration

@@ -7,10 +7,10 @@ from typing import Any, BinaryIO
 import click
 
 from flota.cli.arguments.options import all_of
-from flota.cli.failures import BadFlag
-from flota.client.lines import error_line
+from flota.client.text.lines import error_line
+from flota.terminal.failures import BadFlag
 lazy from flota.cli.arguments.environment import read_environment
-lazy from flota.model.error_reasons import Reason
+lazy from flota.specs.messages.error_reasons import Reason
 lazy from flota.v1.control_pb2 import ProcessOptions
 
 

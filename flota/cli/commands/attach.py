@@ -5,13 +5,13 @@ import sys
 import click
 
 from flota.cli import completion
-from flota.cli.failures import OUTPUT_CLOSED
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-lazy from flota.cli.streams import terminal
-lazy from flota.cli.streams.exec_session import Conversation
+from flota.terminal.failures import OUTPUT_CLOSED
+from flota.terminal.session import Session, with_session
 lazy from flota.client.lookup import task_or_service
 lazy from flota.specs.syntax.detach_keys import USUAL
+lazy from flota.terminal.streams import terminal
+lazy from flota.terminal.streams.exec_session import Conversation
 lazy from flota.v1.objects_pb2 import Task
 lazy from flota.v1.tasks_pb2 import AttachStart
 

@@ -9,13 +9,13 @@ from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import is_for_people
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
-from flota.client.formatting import change_text
+from flota.client.text.formatting import change_text
+from flota.terminal.output.screen import is_for_people
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.arguments.times import parse_since
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.client.audit_sentences import action, via
+lazy from flota.client.text.audit_sentences import action, via
 lazy from flota.v1.audit_pb2 import ListAuditRequest
 
 _COLUMNS = (

@@ -12,19 +12,19 @@ from flota.base.files.durable_files import sync_directory
 from flota.cli import completion
 from flota.cli.arguments.destinations import check_replaceable
 from flota.cli.arguments.options import all_of, result_format_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
-from flota.cli.output.screen import echo
-from flota.cli.questions import read_unlock_key
-from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import checked_address
 from flota.cli.volumes import backups
-from flota.model.command_lines import shell_words
-lazy from flota.cli.output.objects import print_object, print_objects
-lazy from flota.cli.recovery.restore_requests import restore_requests
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.questions import read_unlock_key
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.recovery.restore_requests import restore_requests
 lazy from flota.rpc.backups import Backup, read_backup
 lazy from flota.rpc.errors import FlotaError
 lazy from flota.specs.syntax.units import format_size
+lazy from flota.terminal.output.objects import print_object, print_objects
 lazy from flota.v1.backups_pb2 import BackupLocation, BackUpRequest
 lazy from flota.v1.control_pb2 import CreateBackupRequest
 lazy from flota.v1.local_pb2 import RestoreRequest

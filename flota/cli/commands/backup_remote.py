@@ -7,19 +7,19 @@ lazy import asyncio
 
 import click
 
-from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import force_option, format_option, quiet_option, row_filter_option
 from flota.cli.commands.backup import replacing
 from flota.cli.commands.backup_target import server_keys_option
-from flota.cli.failures import BadFlag, CommandFailed, require_linux
 from flota.cli.groups import Command
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.questions import confirmed
-from flota.cli.session import Session, with_session
 from flota.cli.volumes import backups
-from flota.client.lines import multiline
-lazy from flota.cli.recovery.target_contents import read_contents
+from flota.client.text.lines import multiline
+from flota.terminal.content import read_limited
+from flota.terminal.failures import BadFlag, CommandFailed, require_linux
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.questions import confirmed
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.recovery.target_contents import read_contents
 lazy from flota.integrations.restic.access import ResticError
 lazy from flota.integrations.restic.repository import Repository
 lazy from flota.integrations.restic.snapshots import choose, unreadable_text

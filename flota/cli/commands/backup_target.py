@@ -8,16 +8,16 @@ lazy import grpc
 lazy from google.protobuf.empty_pb2 import Empty
 
 from flota.cli import completion
-from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Group
-from flota.cli.output.screen import echo
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
 from flota.client.errors import Missing
-from flota.client.formatting import suggestion
+from flota.client.text.formatting import suggestion
+from flota.terminal.content import read_limited
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.client import lookup
 lazy from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP, parse_backup, plan_text

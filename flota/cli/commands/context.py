@@ -10,21 +10,21 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
-from flota.cli.failures import BadFlag, CommandFailed, fail_with
 from flota.cli.groups import Command, Group
-from flota.cli.output.screen import echo
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import warn
-from flota.client import contexts, credentials
-from flota.client.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
-from flota.client.contexts import Context
+from flota.client.connection import contexts, credentials
+from flota.client.connection.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
+from flota.client.connection.contexts import Context
+from flota.client.connection.targets import Target, target_of
 from flota.client.errors import ClientError, Unavailable
 from flota.client.session import connect
-from flota.client.targets import Target, target_of
-from flota.model.command_lines import shell_words
-lazy from flota.client.browser import open_in_browser
-lazy from flota.client.invitations import PREFIX, Invitation, accept
-lazy from flota.client.sign_on import origin_of, sign_on
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag, CommandFailed, fail_with
+from flota.terminal.output.screen import echo
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import warn
+lazy from flota.client.users.browser import open_in_browser
+lazy from flota.client.users.invitations import PREFIX, Invitation, accept
+lazy from flota.client.users.sign_on import origin_of, sign_on
 lazy from flota.rpc.auth.rights import role_word
 lazy from flota.rpc.auth.x509_facts import validity
 lazy from flota.v1.control_pb2 import GetClusterRequest

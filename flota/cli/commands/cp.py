@@ -4,10 +4,10 @@ import click
 from click.shell_completion import CompletionItem
 
 from flota.cli import completion
-from flota.cli.failures import OUTPUT_CLOSED, BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-lazy from flota.cli.streams.copying import download, upload
+from flota.terminal.failures import OUTPUT_CLOSED, BadFlag
+from flota.terminal.session import Session, with_session
+lazy from flota.terminal.streams.copying import download, upload
 
 
 def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:

@@ -5,8 +5,8 @@ import sys
 
 import click
 
-from flota.cli.failures import BadFlag, require_linux
 from flota.cli.groups import Command
+from flota.terminal.failures import BadFlag, require_linux
 lazy from flota.specs.errors import BadValue
 lazy from flota.specs.syntax.units import NANO, parse_duration
 

@@ -4,20 +4,20 @@ from typing import IO, Any
 
 import click
 
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import options_only_of
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.base.logging import configure
 lazy from flota.client.retry import retry_on_conflict
-lazy from flota.client.site_certificates import certificate_for
+lazy from flota.client.routing.site_certificates import certificate_for
+lazy from flota.dashboard.access.login_links import links
 lazy from flota.dashboard.listening import serve
-lazy from flota.dashboard.login_links import links
-lazy from flota.model.routes.reverse_proxy import PORTS
+lazy from flota.specs.access.dashboard import CALLBACK, USUAL_PORT, parse_group
 lazy from flota.specs.constraints import node_fits
-lazy from flota.specs.dashboard import CALLBACK, USUAL_PORT, parse_group
 lazy from flota.specs.errors import BadValue
+lazy from flota.specs.routing.reverse_proxy import PORTS
 lazy from flota.v1.control_pb2 import (
     GetClusterRequest,
     ListNodesRequest,

@@ -7,9 +7,9 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_process
-from flota.cli.failures import OUTPUT_CLOSED
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
+from flota.terminal.failures import OUTPUT_CLOSED
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.streams import one_off
 lazy from flota.v1.control_pb2 import CreateDebugTaskRequest
 

@@ -1,4 +1,4 @@
-"""`flota dial-stdio`: the manager's end of a connection over SSH (flota/client/ssh.py)."""
+"""`flota dial-stdio`: the manager's end of a connection over SSH (flota/client/connection/ssh.py)."""
 
 import os
 import select
@@ -8,11 +8,11 @@ from contextlib import suppress
 
 import click
 
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.client.addresses import BEAT, BEAT_SECONDS, DEFAULT_HOST, GREETING, WITHOUT_LEADER, socket_path
+from flota.client.connection.addresses import BEAT, BEAT_SECONDS, DEFAULT_HOST, GREETING, WITHOUT_LEADER, socket_path
 from flota.rpc import blocking_read, liveness
 from flota.rpc.wire import values_of
+from flota.terminal.failures import CommandFailed
 
 _CHUNK = 1 << 18
 # The field number of InfoResponse.cluster_id. Importing the messages would slow every command over SSH.

@@ -10,18 +10,18 @@ lazy import grpc
 
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-from flota.client.daemon_advice import how_to_start
+from flota.client.connection.daemon_advice import how_to_start
 from flota.client.session import failure_of
-lazy from flota.cli.doctor import machine, network_checks, swarm
-lazy from flota.cli.doctor.finding import Finding, failure, warning
-lazy from flota.cli.doctor.firewall import firewall
-lazy from flota.cli.doctor.machine import Machine, checks
-lazy from flota.cli.doctor.problems import swarm_problems
-lazy from flota.cli.doctor.report import report
-lazy from flota.model.networks.node_addresses import node_address
-lazy from flota.model.networks.node_reach import data_path_of
-lazy from flota.specs.problems import RESTORE_QUORUM
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.doctor import machine, network_checks, swarm
+lazy from flota.admin.doctor.finding import Finding, failure, warning
+lazy from flota.admin.doctor.firewall import firewall
+lazy from flota.admin.doctor.machine import Machine, checks
+lazy from flota.admin.doctor.problems import swarm_problems
+lazy from flota.admin.doctor.report import report
+lazy from flota.specs.messages.problems import RESTORE_QUORUM
+lazy from flota.specs.networks.node_addresses import node_address
+lazy from flota.specs.networks.node_reach import data_path_of
 lazy from flota.v1.control_pb2 import ListNodesRequest
 lazy from flota.v1.local_pb2 import InfoRequest, InfoResponse
 lazy from flota.v1.types_pb2 import NodeRole

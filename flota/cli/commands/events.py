@@ -5,7 +5,7 @@ import click
 from flota.base.wall_time import seconds_until, wall_time
 from flota.cli.arguments.options import filter_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.arguments.filters import Filters
 lazy from flota.cli.arguments.times import parse_since
 lazy from flota.cli.service.scalars import read_flag

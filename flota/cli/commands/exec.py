@@ -7,12 +7,12 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_command, read_process
-from flota.cli.failures import OUTPUT_CLOSED, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-lazy from flota.cli.streams import terminal
-lazy from flota.cli.streams.exec_session import Conversation
+from flota.terminal.failures import OUTPUT_CLOSED, CommandFailed
+from flota.terminal.session import Session, with_session
 lazy from flota.specs.syntax.detach_keys import USUAL
+lazy from flota.terminal.streams import terminal
+lazy from flota.terminal.streams.exec_session import Conversation
 lazy from flota.v1.tasks_pb2 import ExecStart
 
 

@@ -6,9 +6,9 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 import click
 
 from flota.cli import completion
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
+from flota.terminal.failures import BadFlag
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.streams.forwarding import serve
 
 

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import click
 
-from flota.cli.arguments.content import read_content
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-lazy from flota.cli.building import print_output
-lazy from flota.client.building import Options
-lazy from flota.client.building import build as build_image
+from flota.terminal.content import read_content
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.client.images.building import Options
+lazy from flota.client.images.building import build as build_image
+lazy from flota.terminal.progress.building import print_output
 
 # BuildKit's limit.
 _LARGEST_SECRET = 500 << 10

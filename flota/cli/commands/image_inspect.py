@@ -9,11 +9,11 @@ from flota.cli import completion
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each, uses_of
-from flota.cli.session import Session, reads, with_session
 from flota.client.errors import ClientError, Missing, status_of
-from flota.client.lines import not_found
 from flota.client.names import suggestion_from
-lazy from flota.model.go_json import IMAGE_CONFIG, read_json
+from flota.client.text.lines import not_found
+from flota.terminal.session import Session, reads, with_session
+lazy from flota.specs.docker_api.go_json import IMAGE_CONFIG, read_json
 lazy from flota.specs.docker_api.values import iso_time
 lazy from flota.v1.local_pb2 import InspectImageRequest, InspectImageResponse, TagImageRequest
 

@@ -8,14 +8,14 @@ lazy import asyncio
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.content import open_file
 from flota.cli.arguments.destinations import atomic_file
 from flota.cli.arguments.options import result_format_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-lazy from flota.cli.output.objects import print_object
+from flota.terminal.content import open_file
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.local_pb2 import Image, ImportImageRequest, LoadImageRequest, SaveImageRequest
 lazy from flota.v1.types_pb2 import Platform
 

@@ -10,18 +10,18 @@ from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.batch import for_each
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.output.sizes import listed_size
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, reads_unless, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
-from flota.client.formatting import since
-from flota.client.lines import multiline, not_found
 from flota.client.names import suggestion_from
+from flota.client.text.formatting import since
+from flota.client.text.lines import multiline, not_found
 from flota.specs.docker_api.filters import passes
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, reads_unless, with_session
 lazy from flota.cli.swarm.all_nodes import Answers, ask_all
 lazy from flota.specs.docker_api.image_filters import IMAGE_PROPERTIES, name_forms
 lazy from flota.specs.docker_api.values import iso_time

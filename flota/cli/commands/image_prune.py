@@ -4,14 +4,14 @@ import click
 
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, force_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.output.sizes import listed_size
-from flota.cli.questions import confirmed
-from flota.cli.session import Session, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.questions import confirmed
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.arguments.times import moment
 lazy from flota.cli.swarm.all_nodes import Answers, ask_all
 lazy from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest

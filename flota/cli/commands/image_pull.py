@@ -5,10 +5,10 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import result_format_option
 from flota.cli.groups import Command
-from flota.cli.output.progress_bar import ProgressBar
-from flota.cli.session import Session, with_session
-lazy from flota.cli.output.objects import print_object
-lazy from flota.client.registry_auth import credentials_for
+from flota.terminal.output.progress_bar import ProgressBar
+from flota.terminal.session import Session, with_session
+lazy from flota.client.images.registry_auth import credentials_for
+lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.local_pb2 import PullImageRequest, PushImageRequest
 
 

@@ -5,7 +5,7 @@ import sys
 
 import click
 
-from flota.cli.failures import require_linux
+from flota.terminal.failures import require_linux
 
 
 @click.command(

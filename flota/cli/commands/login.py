@@ -4,13 +4,13 @@ import sys
 
 import click
 
-from flota.cli.arguments.content import read_text
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-from flota.model.registry_logins import HUB, encoded, key_of, registry_host
-lazy from flota.client import registry_auth
+from flota.specs.images.registry_logins import HUB, encoded, key_of, registry_host
+from flota.terminal.content import read_text
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.client.images import registry_auth
 lazy from flota.v1.local_pb2 import CheckRegistryAuthRequest
 
 

@@ -8,29 +8,29 @@ import click
 lazy import grpc
 
 from flota.cli.arguments.options import data_format_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-from flota.client.formatting import suggestion
-from flota.client.lines import multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.session import failure_of
-lazy from flota.cli.arguments.content import read_content
-lazy from flota.cli.output.objects import print_data
+from flota.client.text.formatting import suggestion
+from flota.client.text.lines import multiline
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.output.routes import listing_if_known
-lazy from flota.client.docker_over_ssh import docker_relay
+lazy from flota.client.connection.docker_over_ssh import docker_relay
 lazy from flota.client.findings import findings_of, report
 lazy from flota.client.volume_data import import_state
 lazy from flota.docker_api.docker_swarm import DockerSwarm
 lazy from flota.docker_api.migration import INSECURE, MIRROR, Key, MigrationPlan, Step, ThisSwarm, plan
 lazy from flota.docker_api.migration_data import scripts
 lazy from flota.docker_api.swarm_reader import read_swarm
-lazy from flota.model.error_reasons import refused_change
 lazy from flota.rpc.errors import FlotaError, names_in
 lazy from flota.specs.errors import SpecError
 lazy from flota.specs.findings import PORT_CLOSED
+lazy from flota.specs.messages.error_reasons import refused_change
 lazy from flota.specs.rules.files import check_file_spec
+lazy from flota.terminal.content import read_content
+lazy from flota.terminal.output.objects import print_data
 lazy from flota.v1 import control_pb2 as control
 lazy from flota.v1 import specs_pb2 as specs
 lazy from flota.v1.control_pb2 import CheckChangesRequest, GetClusterRequest, UpdateClusterRequest

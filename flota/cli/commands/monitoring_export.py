@@ -6,13 +6,13 @@ from pathlib import Path
 import click
 lazy import grpc.aio
 
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client.errors import NodeOnly
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.doctor.swarm import OPEN_METRICS, only_here
 lazy from flota.base.files import path_checks
-lazy from flota.cli.doctor.swarm import OPEN_METRICS, only_here
 lazy from flota.cli.monitoring import scraping, stack
 lazy from flota.cli.monitoring.scraping import Place
 lazy from flota.v1.control_pb2 import ListNodesRequest

@@ -6,13 +6,13 @@ from typing import Any
 import click
 
 from flota.cli.arguments.options import label_option, refused_option, result_format_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-lazy from flota.cli.output.objects import print_object
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.specs.syntax.pairs import key_value
+lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.control_pb2 import CreateNetworkRequest
 lazy from flota.v1.specs_pb2 import NetworkSpec
 lazy from flota.v1.types_pb2 import Driver, IpamConfig

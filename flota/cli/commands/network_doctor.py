@@ -4,9 +4,9 @@ import click
 
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-lazy from flota.cli.doctor.network_checks import of_all_nodes
-lazy from flota.cli.doctor.report import report
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.doctor.network_checks import of_all_nodes
+lazy from flota.admin.doctor.report import report
 
 
 @click.command(cls=Command, examples=["flota network doctor", "flota lab exec m1 -- flota network doctor"])

@@ -16,20 +16,20 @@ from flota.cli.arguments.options import (
     quiet_option,
 )
 from flota.cli.batch import remove_each
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each, uses_of
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.questions import confirmed
-from flota.cli.session import Session, reads, with_session
 from flota.client import lookup
 from flota.client.errors import ClientError, Missing
-from flota.client.formatting import labels_text, natural, short_id
+from flota.client.text.formatting import labels_text, natural, short_id
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.questions import confirmed
+from flota.terminal.session import Session, reads, with_session
 lazy from flota.cli.arguments.object_filters import matching_names
-lazy from flota.model.task_states import is_wanted
 lazy from flota.specs.docker_api import responses as docker_api
 lazy from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork, networks_of
 lazy from flota.specs.docker_api.values import iso_time
+lazy from flota.specs.task_states import is_wanted
 lazy from flota.v1.containers_pb2 import ListContainersRequest
 lazy from flota.v1.control_pb2 import (
     ListFilters,

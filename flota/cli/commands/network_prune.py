@@ -7,11 +7,11 @@ from flota.base.wall_time import wall_time
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, force_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.questions import confirmed
-from flota.cli.session import Session, with_session
-from flota.client.formatting import natural
 from flota.client.session import failure_of
+from flota.client.text.formatting import natural
+from flota.terminal.output.screen import echo
+from flota.terminal.questions import confirmed
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.arguments.times import moment
 lazy from flota.specs.docker_api.swarm_filters import networks_of
 lazy from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest, RemoveNetworkRequest

@@ -7,15 +7,15 @@ lazy import ipaddress
 
 import click
 
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-lazy from flota.cli.provisioning import adding
-lazy from flota.cli.provisioning.adding import Wanted
-lazy from flota.cli.provisioning.ssh import destination_of
+from flota.terminal.failures import BadFlag
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.provisioning import adding
+lazy from flota.admin.provisioning.adding import Wanted
+lazy from flota.admin.provisioning.ssh import destination_of
+lazy from flota.admin.upgrade.packages import read_files
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.cli.swarm.options import checked_address
-lazy from flota.cli.upgrade.packages import read_files
 lazy from flota.specs.syntax.pairs import key_value
 
 

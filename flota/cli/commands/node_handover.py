@@ -2,12 +2,12 @@
 
 import click
 
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client.errors import status_of
-from flota.client.lines import multiline
+from flota.client.text.lines import multiline
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.specs.syntax.units import parse_duration
 lazy from flota.v1.local_pb2 import HandOverRequest

@@ -8,16 +8,16 @@ from flota.base.wall_time import wall_time
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, quiet_option
 from flota.cli.groups import Command
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, reads
-from flota.client.formatting import capital, labels_text, natural
+from flota.client.text.formatting import capital, labels_text, natural
 from flota.specs.docker_api.filters import select
-lazy from flota.cli.doctor.node_tunnels import cut_off
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, reads
+lazy from flota.admin.doctor.node_tunnels import cut_off
 lazy from flota.specs.docker_api.responses import availability, reachability
 lazy from flota.specs.docker_api.swarm_filters import NODES
 lazy from flota.specs.docker_api.values import word
-lazy from flota.specs.node_identity import conflicts
-lazy from flota.specs.reboots import phase_word
+lazy from flota.specs.nodes.node_identity import conflicts
+lazy from flota.specs.nodes.reboots import phase_word
 lazy from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 lazy from flota.v1.objects_pb2 import Cluster, Node
 lazy from flota.v1.types_pb2 import NodeState

@@ -4,16 +4,16 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client import lookup
-from flota.client.lines import multiline
+from flota.client.text.lines import multiline
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.cli.swarm.maintenance import follow_reboots, print_plans, warn_of_reboots
-lazy from flota.specs.node_names import node_name
-lazy from flota.specs.reboots import DEFAULT_TIMEOUT, in_order, needs_reboot
+lazy from flota.specs.nodes.node_names import node_name
+lazy from flota.specs.nodes.reboots import DEFAULT_TIMEOUT, in_order, needs_reboot
 lazy from flota.specs.syntax.units import NANO, duration_message, parse_duration
 lazy from flota.v1.control_pb2 import ListNodesRequest
 lazy from flota.v1.objects_pb2 import Node

@@ -3,13 +3,13 @@
 import click
 
 from flota.cli import completion
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client import lookup
-from flota.model.command_lines import shell_words
-lazy from flota.cli.provisioning.removing import known_node
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.provisioning.removing import known_node
 lazy from flota.client.nodes import change, remove
 lazy from flota.specs.sort_keys import creation_order
 lazy from flota.v1.control_pb2 import ListNodesRequest

@@ -4,13 +4,13 @@ import click
 
 from flota.cli import completion
 from flota.cli.batch import remove_each
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
 from flota.client import lookup
 from flota.client.errors import Missing
 from flota.client.nodes import remove as remove_node
-lazy from flota.cli.provisioning import removing
+from flota.terminal.failures import BadFlag
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.provisioning import removing
 lazy from flota.v1.control_pb2 import ListNodesRequest
 
 

@@ -9,18 +9,18 @@ lazy import grpc
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.batch import for_each
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client import lookup
 from flota.client.nodes import change, role_findings
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.cli.swarm.draining import services_on, wait_until_empty
 lazy from flota.cli.swarm.maintenance import print_plans
 lazy from flota.client.reconnect import until_answered
 lazy from flota.specs.syntax.pairs import key_value
 lazy from flota.specs.syntax.units import NANO, parse_duration
+lazy from flota.terminal.progress.draining import services_on, wait_until_empty
 lazy from flota.v1.control_pb2 import ListNodesRequest
 lazy from flota.v1.specs_pb2 import NodeSpec
 lazy from flota.v1.types_pb2 import NodeAvailability, NodeRole

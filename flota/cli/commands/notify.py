@@ -9,11 +9,11 @@ from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.completion import one_of
 from flota.cli.groups import Command, Group, Lazy
-from flota.cli.output.screen import echo
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
-from flota.client.formatting import since
-from flota.specs.notifications import CHOICES, DEPLOYED, HEARTBEAT, TOPICS, status_text, topics_text
+from flota.client.text.formatting import since
+from flota.specs.messages.notifications import CHOICES, DEPLOYED, HEARTBEAT, TOPICS, status_text, topics_text
+from flota.terminal.output.screen import echo
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, with_session
 lazy from flota.v1.notifications_pb2 import (
     CreateNotifierRequest,
     ListNotifiersRequest,

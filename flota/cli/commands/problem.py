@@ -4,8 +4,8 @@ import click
 
 from flota.cli import completion
 from flota.cli.groups import Command, Group, Lazy
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.specs.syntax.units import duration_message, parse_duration
 lazy from flota.v1.problems_pb2 import AcknowledgeProblemsRequest

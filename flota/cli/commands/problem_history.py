@@ -8,11 +8,11 @@ from flota.base.wall_time import wall_time
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.arguments.times import parse_since
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.specs.problems import severity_word
+lazy from flota.specs.messages.problems import severity_word
 lazy from flota.v1.problems_pb2 import ListPastProblemsRequest, PastProblem
 
 _COLUMNS = [Column(field, field.upper()) for field in ("Start", "End", "Times", "Severity", "Code", "What")]

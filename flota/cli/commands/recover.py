@@ -8,10 +8,10 @@ import click
 from flota.cli.arguments.options import force_option, format_option, timeout_option
 from flota.cli.commands.backup import checked_options, restore_options
 from flota.cli.commands.backup_remote import access_of, access_options
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-lazy from flota.cli.recovery import run
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.recovery import run
 lazy from flota.integrations.restic.access import ResticError
 lazy from flota.rpc.errors import FlotaError
 

@@ -5,11 +5,11 @@ import click
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import data_format_option, format_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
+from flota.terminal.output.screen import echo
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.output import routes
-lazy from flota.cli.output.objects import print_data
+lazy from flota.terminal.output.objects import print_data
 
 _COLUMNS = tuple(Column(name, name.upper()) for name in ("Route", "Service", "Port", "Guards", "Certificate", "State"))
 

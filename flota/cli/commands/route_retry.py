@@ -6,8 +6,8 @@ import click
 
 from flota.cli import completion
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.v1.control_pb2 import RetryCertificateRequest
 
 

@@ -9,13 +9,13 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.process import process_options, read_command, read_process
-from flota.cli.failures import OUTPUT_CLOSED, BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import OUTPUT_CLOSED, BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.streams import one_off
-lazy from flota.specs.container_settings import entrypoint_words
+lazy from flota.specs.containers.container_settings import entrypoint_words
 lazy from flota.v1.control_pb2 import CreateRunTaskRequest
 lazy from flota.v1.objects_pb2 import Task
 

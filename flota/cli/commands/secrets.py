@@ -18,21 +18,21 @@ from flota.cli.arguments.options import (
     result_format_option,
 )
 from flota.cli.groups import Command, Group
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, reads, with_session
 from flota.client import lookup
-lazy from flota.cli.arguments.content import read_content
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, reads, with_session
 lazy from flota.cli.arguments.filters import Filters
 lazy from flota.cli.batch import remove_each
 lazy from flota.cli.inspection import inspect_each, uses_of
-lazy from flota.cli.output.objects import print_object
 lazy from flota.cli.output.secrets import CONFIG_COLUMNS, SECRET_COLUMNS, pretty_file, print_files
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.model.stack_records import RECORD, is_record
-lazy from flota.model.text_files import warning_of_mark
 lazy from flota.specs.docker_api import responses
 lazy from flota.specs.rollout.updates import is_unfinished
+lazy from flota.specs.stacks.stack_records import RECORD, is_record
 lazy from flota.specs.syntax.pairs import key_value
+lazy from flota.specs.syntax.text_files import warning_of_mark
+lazy from flota.terminal.content import read_content
+lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.control_pb2 import (
     CreateConfigRequest,
     CreateSecretRequest,

@@ -8,17 +8,17 @@ import click
 from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.service.options import create_options
-from flota.cli.session import Session, with_session
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.arguments.environment import read_environment
 lazy from flota.cli.service.flags import spec_of_flags
 lazy from flota.cli.service.outcome import FollowOptions
 lazy from flota.cli.service.references import fill_in
-lazy from flota.client import route_hosts
 lazy from flota.client.findings import findings_of
-lazy from flota.client.image_pins import pin
-lazy from flota.client.registry_auth import credentials_for
-lazy from flota.client.routes import follow_labels, unread_labels
+lazy from flota.client.images.image_pins import pin
+lazy from flota.client.images.registry_auth import credentials_for
+lazy from flota.client.routing import route_hosts
+lazy from flota.client.routing.routes import follow_labels, unread_labels
 lazy from flota.specs.findings import Finding, Severity
 lazy from flota.v1.control_pb2 import CreateServiceRequest
 lazy from flota.v1.specs_pb2 import ServiceSpec

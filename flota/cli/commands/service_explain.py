@@ -5,14 +5,14 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.output.explanation import explanation, explanation_data
-lazy from flota.cli.output.objects import print_data
-lazy from flota.cli.output.tasks import hostnames
 lazy from flota.client import lookup
 lazy from flota.client.stacks.git_sync import followed, in_one_line
+lazy from flota.terminal.output.objects import print_data
+lazy from flota.terminal.output.tasks import hostnames
 lazy from flota.v1.checks_pb2 import ListRefusalsRequest
 lazy from flota.v1.control_pb2 import ExplainServiceRequest, ListNodesRequest
 

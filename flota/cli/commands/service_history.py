@@ -7,16 +7,16 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import data_format_option, format_option, quiet_option, row_filter_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-from flota.client.formatting import since
 from flota.client.services import revisions_of
-lazy from flota.cli.output.objects import print_data
-lazy from flota.cli.output.tables import Column, print_rows
+from flota.client.text.formatting import since
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.stacks.hidden_values import has_hidden_values
 lazy from flota.stacks.plan import Change, differences
+lazy from flota.terminal.output.objects import print_data
+lazy from flota.terminal.output.tables import Column, print_rows
 
 _MAX_KEYS = 3
 

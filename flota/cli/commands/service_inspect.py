@@ -6,8 +6,8 @@ from flota.cli import completion
 from flota.cli.arguments.options import inspect_format_option, pretty_option
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
-from flota.cli.session import Session, reads
 from flota.client import lookup
+from flota.terminal.session import Session, reads
 lazy from flota.cli.output.pretty_service import pretty_service
 lazy from flota.specs.docker_api import responses as docker_api
 lazy from flota.v1.control_pb2 import ListNetworksRequest, ListServiceStatusesRequest

@@ -6,7 +6,7 @@ import click
 
 from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, reads
+from flota.terminal.session import Session, reads
 lazy from flota.cli.arguments.filters import Filters
 lazy from flota.cli.arguments.object_filters import matching_services
 lazy from flota.cli.output.services import print_services

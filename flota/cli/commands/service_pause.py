@@ -5,10 +5,10 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
 from flota.cli.service.outcome import FollowOptions
-from flota.cli.session import Session, with_session
 from flota.client import lookup
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.specs.rollout import updates
 lazy from flota.v1.control_pb2 import PauseUpdateRequest, ResumeUpdateRequest
 

@@ -4,13 +4,13 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
 from flota.cli.service.outcome import FollowOptions, change
-from flota.cli.session import Session, with_session
 from flota.client import lookup
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.specs.rollout import updates
 lazy from flota.v1.control_pb2 import PromoteUpdateRequest, UpdateServiceRequest
 

@@ -4,21 +4,21 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.failures import fail_with
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, reads
 from flota.client import lookup
+from flota.terminal.failures import fail_with
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, reads
 lazy from flota.cli.arguments.object_filters import matching_tasks, task_filters
 lazy from flota.cli.output import routes
-lazy from flota.cli.output.tasks import closed_published_port, hostnames, nothing_listens, print_tasks
-lazy from flota.client.summaries import display_name
-lazy from flota.model.routes.reverse_proxy import retry_advice
+lazy from flota.client.text.summaries import display_name
 lazy from flota.specs.rollout.lifecycle import is_slow_to_listen
 lazy from flota.specs.rollout.port_hints import port_hint
 lazy from flota.specs.rollout.slots import way_back
+lazy from flota.specs.routing.reverse_proxy import retry_advice
 lazy from flota.specs.services.service_tasks import given_up
 lazy from flota.specs.services.task_images import only_copy_warnings
+lazy from flota.terminal.output.tasks import closed_published_port, hostnames, nothing_listens, print_tasks
 lazy from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
 
 _FILTERS = ("id", "name", "node", "label", "desired-state")

@@ -5,11 +5,11 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client import lookup
-lazy from flota.cli.output.tables import Column, print_rows
-lazy from flota.cli.output.tasks import hostnames
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.terminal.output.tables import Column, print_rows
+lazy from flota.terminal.output.tasks import hostnames
 lazy from flota.v1.control_pb2 import ListNodesRequest, RebalanceServicesRequest
 
 

@@ -5,8 +5,8 @@ import click
 from flota.cli import completion
 from flota.cli.batch import remove_each
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
 from flota.client import lookup
+from flota.terminal.session import Session, with_session
 lazy from flota.client.findings import findings_of
 lazy from flota.v1.control_pb2 import RemoveServiceRequest
 

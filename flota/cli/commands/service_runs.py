@@ -8,19 +8,19 @@ from flota.base.wall_time import wall_time
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option, wait_limit_option
-from flota.cli.failures import FAILED, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client import lookup
-from flota.client.formatting import since
-from flota.model.command_lines import shell_words
+from flota.client.text.formatting import since
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import FAILED, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.arguments.log_options import LogFlags
-lazy from flota.cli.interrupts import wait_limit
-lazy from flota.cli.output.tables import Column, print_rows
 lazy from flota.cli.streams.log_actions import show_logs
 lazy from flota.client.runs import tasks_of_run, wait_for_run
-lazy from flota.specs.schedules import all_runs, duration_text, result_text, run_name, state_word
+lazy from flota.specs.services.schedules import all_runs, duration_text, result_text, run_name, state_word
+lazy from flota.terminal.interrupts import wait_limit
+lazy from flota.terminal.output.tables import Column, print_rows
 lazy from flota.v1.control_pb2 import RunServiceRequest
 lazy from flota.v1.objects_pb2 import Service, Task
 lazy from flota.v1.schedules_pb2 import JobRun

@@ -4,13 +4,13 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, result_format_option, timeout_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.service.outcome import FollowOptions, change, change_each
-from flota.cli.session import Session, warn, with_session
 from flota.client import lookup
 from flota.client.errors import InvalidInput
 from flota.client.services import scaled
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.session import Session, warn, with_session
 lazy from flota.v1.control_pb2 import UpdateServiceRequest
 
 

@@ -9,9 +9,9 @@ from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
 from flota.cli.groups import Command
 from flota.cli.service.outcome import FollowOptions, change_each
-from flota.cli.session import Session, with_session
 from flota.client import lookup
 from flota.client.services import restart_tasks, start_tasks, stop_tasks
+from flota.terminal.session import Session, with_session
 lazy from flota.v1.specs_pb2 import ServiceSpec
 
 

@@ -6,20 +6,20 @@ from typing import Any
 import click
 
 from flota.cli import completion
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.service.options import update_options
-from flota.cli.session import Session, with_session
 from flota.client import lookup
+from flota.terminal.failures import BadFlag
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.arguments.environment import read_environment
 lazy from flota.cli.commands.service_scale import go_back
 lazy from flota.cli.service.flags import changed_spec
 lazy from flota.cli.service.outcome import FollowOptions, change
 lazy from flota.cli.service.references import fill_in, held_names
-lazy from flota.client import route_hosts
-lazy from flota.client.image_pins import pin
-lazy from flota.client.registry_auth import credentials_for
-lazy from flota.client.routes import follow_labels
+lazy from flota.client.images.image_pins import pin
+lazy from flota.client.images.registry_auth import credentials_for
+lazy from flota.client.routing import route_hosts
+lazy from flota.client.routing.routes import follow_labels
 lazy from flota.specs.services.replicas import replicas_of
 lazy from flota.v1.control_pb2 import ListNetworksRequest, UpdateServiceRequest
 

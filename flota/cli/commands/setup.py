@@ -6,18 +6,18 @@ from pathlib import Path
 
 import click
 
-from flota.cli.failures import BadFlag, CommandFailed, require_linux
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.client.lines import multiline
-from flota.model.command_lines import shell_words
-lazy from flota.cli.machine import installation
-lazy from flota.cli.provisioning import this_machine
+from flota.client.text.lines import multiline
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag, CommandFailed, require_linux
+from flota.terminal.output.screen import echo
+lazy from flota.admin.machine import installation
+lazy from flota.admin.provisioning import this_machine
+lazy from flota.admin.upgrade.packages import read_files
 lazy from flota.cli.swarm.options import checked_address
-lazy from flota.cli.upgrade.packages import read_files
-lazy from flota.client.daemon_advice import own_program
-lazy from flota.client.target_selection import DEFAULT_HOST
-lazy from flota.model.features import OLDEST_COMMIT, OLDEST_RELEASE, is_too_old
+lazy from flota.client.connection.daemon_advice import own_program
+lazy from flota.client.connection.target_selection import DEFAULT_HOST
+lazy from flota.specs.features import OLDEST_COMMIT, OLDEST_RELEASE, is_too_old
 
 # The Debian package's prefix. With that package, dpkg manages the units and kernel parameters.
 _PACKAGED = Path("/usr/lib/flota")

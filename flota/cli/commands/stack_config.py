@@ -3,15 +3,15 @@
 import click
 
 from flota.cli.arguments.options import data_format_option
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
 from flota.cli.stack.project import file_options, load_project
-lazy from flota.cli.output.objects import print_compose
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
 lazy from flota.stacks.compose.swarm_values import compares_with_swarm
 lazy from flota.stacks.compose.writing import to_yaml
 lazy from flota.stacks.errors import ComposeError
 lazy from flota.stacks.translation.stack import translate
+lazy from flota.terminal.output.objects import print_compose
 
 
 @click.command(

@@ -4,19 +4,19 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option, timeout_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
 from flota.cli.stack.project import file_options, load_stack, ship_option
-lazy from flota.cli.building import build_stack
-lazy from flota.cli.stack.planning import show_plan, warn_of_files
-lazy from flota.cli.stack.reporting import printing
-lazy from flota.cli.stack.shipping import read_storage, ship_files
-lazy from flota.cli.take_over.command import Flags, take_over
+from flota.terminal.failures import BadFlag
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.take_over.command import Flags, take_over
 lazy from flota.client.stacks import actions
 lazy from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 lazy from flota.client.stacks.reporting import Options
 lazy from flota.specs.findings import Severity, at_least
+lazy from flota.terminal.progress.building import build_stack
+lazy from flota.terminal.stacks.planning import show_plan, warn_of_files
+lazy from flota.terminal.stacks.reporting import printing
+lazy from flota.terminal.stacks.shipping import read_storage, ship_files
 
 
 @click.command(

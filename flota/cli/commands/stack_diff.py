@@ -5,12 +5,12 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
 from flota.cli.stack.project import file_options, load_stack, ship_option
-lazy from flota.cli.stack.planning import show_plan, warn_of_files
-lazy from flota.cli.stack.shipping import read_storage, ship_files
+from flota.terminal.session import Session, with_session
 lazy from flota.client.stacks.actions import plan
 lazy from flota.client.stacks.reporting import Options
+lazy from flota.terminal.stacks.planning import show_plan, warn_of_files
+lazy from flota.terminal.stacks.shipping import read_storage, ship_files
 
 
 @click.command(

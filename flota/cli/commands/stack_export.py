@@ -5,15 +5,15 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client.names import no_such_stack
-lazy from flota.cli.output.objects import print_compose
-lazy from flota.client.image_pins import is_in_registry
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.client.images.image_pins import is_in_registry
 lazy from flota.client.stacks.inventory import inventory
 lazy from flota.specs.services.task_images import images_on
 lazy from flota.stacks.compose.writing import to_yaml
 lazy from flota.stacks.translation import exporting, for_docker
+lazy from flota.terminal.output.objects import print_compose
 lazy from flota.v1.control_pb2 import ListNetworksRequest
 
 

@@ -5,19 +5,19 @@ from typing import IO, Any
 import click
 
 from flota.cli import completion
-from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.options import detach_option, wait_limit_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
 from flota.cli.service.options import Decorator
-from flota.cli.session import Session, with_session
-lazy from flota.cli.interrupts import wait_limit
+from flota.terminal.content import read_limited
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.client.stacks.docker_volumes import check_not_handed_back
 lazy from flota.client.stacks.git_sync import until_polled
-lazy from flota.specs.dashboard import host_of
+lazy from flota.specs.access.dashboard import host_of
 lazy from flota.specs.syntax.units import duration_message, parse_duration
+lazy from flota.terminal.interrupts import wait_limit
 lazy from flota.v1.control_pb2 import GetClusterRequest
 lazy from flota.v1.following_pb2 import (
     EnvFileValues,

@@ -3,11 +3,11 @@
 import click
 
 from flota.cli import completion
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-lazy from flota.cli.take_over.hand_back import command
-lazy from flota.cli.take_over.hand_back.plan import Side
+from flota.terminal.failures import BadFlag
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.take_over.hand_back import command
+lazy from flota.admin.take_over.hand_back.plan import Side
 
 
 @click.command(cls=Command, examples=["flota stack hand-back --dry-run shop", "flota stack hand-back shop"])

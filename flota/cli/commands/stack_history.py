@@ -14,19 +14,19 @@ from flota.cli.arguments.options import (
     row_filter_option,
     timeout_option,
 )
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
-from flota.client.formatting import ellipsis, since
 from flota.client.names import no_such_stack
-from flota.model.command_lines import shell_words
-lazy from flota.cli.output.tables import Column, print_rows
-lazy from flota.cli.stack.planning import show_plan
-lazy from flota.cli.stack.reporting import printing
+from flota.client.text.formatting import ellipsis, since
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.session import Session, with_session
 lazy from flota.client.stacks import actions, inventory
 lazy from flota.client.stacks.inventory import Revision
 lazy from flota.client.stacks.reporting import Options
 lazy from flota.client.stacks.rollback_target import rollback_target
+lazy from flota.terminal.output.tables import Column, print_rows
+lazy from flota.terminal.stacks.planning import show_plan
+lazy from flota.terminal.stacks.reporting import printing
 
 _LONGEST = 60
 

@@ -6,11 +6,10 @@ import re
 import click
 
 from flota.cli.arguments.options import data_format_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
 from flota.cli.stack.project import file_options, project_of, read_sources
-lazy from flota.cli.output.objects import print_data
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
 lazy from flota.stacks.compose.limits import OverLimit, limited
 lazy from flota.stacks.compose.loading import Source, documents_of, project_folder, read_filled, with_env_files
 lazy from flota.stacks.compose.swarm_values import compares_with_swarm
@@ -18,6 +17,7 @@ lazy from flota.stacks.compose.validation import problems
 lazy from flota.stacks.errors import ComposeError
 lazy from flota.stacks.lint import RULES, Finding, find_all, oversized
 lazy from flota.stacks.translation.stack import translate
+lazy from flota.terminal.output.objects import print_data
 
 FOUND = 1
 # FILE:LINE: MESSAGE

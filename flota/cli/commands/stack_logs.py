@@ -7,9 +7,9 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.log_options import LogFlags, log_options
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
 from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client.names import no_such_stack
+from flota.terminal.session import Session, with_session
 lazy from flota.client.stacks.inventory import services_of
 lazy from flota.v1.logs_pb2 import LogSelector
 

@@ -8,17 +8,17 @@ from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option, row_filter_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, reads
-from flota.client.formatting import natural
 from flota.client.names import suggestion_from
+from flota.client.text.formatting import natural
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, reads
 lazy from flota.cli.arguments.object_filters import matching_services
 lazy from flota.cli.output.services import print_services
-lazy from flota.cli.output.tables import Column, print_rows
 lazy from flota.client.stacks.git_sync import followed, shown
 lazy from flota.client.stacks.inventory import of_stack, services_of
-lazy from flota.specs import stack_releases
+lazy from flota.specs.stacks import stack_releases
 lazy from flota.stacks.translation.names import NAMESPACE
+lazy from flota.terminal.output.tables import Column, print_rows
 lazy from flota.v1.control_pb2 import ListServicesRequest, ListServiceStatusesRequest
 lazy from flota.v1.stack_pb2 import GetStackRequest
 

@@ -5,12 +5,12 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option, quiet_option, wait_limit_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-from flota.model.command_lines import shell_words
-lazy from flota.cli.interrupts import wait_limit
-lazy from flota.cli.stack.reporting import printing
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.client.stacks.releases import decide
+lazy from flota.terminal.interrupts import wait_limit
+lazy from flota.terminal.stacks.reporting import printing
 
 _stack = click.argument("name", metavar="STACK", shell_complete=completion.stacks)
 

@@ -5,11 +5,11 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, reads
 from flota.client.names import no_such_stack
+from flota.terminal.session import Session, reads
 lazy from flota.cli.arguments.object_filters import matching_tasks, task_filters
-lazy from flota.cli.output.tasks import hostnames, print_tasks
 lazy from flota.client.stacks.inventory import services_of, tasks_of
+lazy from flota.terminal.output.tasks import hostnames, print_tasks
 lazy from flota.v1.control_pb2 import ListNodesRequest
 
 _FILTERS = ("id", "name", "node", "label", "desired-state")

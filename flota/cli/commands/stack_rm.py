@@ -6,17 +6,17 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import wait_limit_option
-from flota.cli.failures import BadFlag, fail_with
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.questions import confirmed
-from flota.cli.session import Session, with_session
 from flota.client.names import suggestion_from
-from flota.model.command_lines import shell_words
-lazy from flota.cli.interrupts import WaitTimedOut, wait_limit
-lazy from flota.cli.stack.reporting import printing
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag, fail_with
+from flota.terminal.output.screen import echo
+from flota.terminal.questions import confirmed
+from flota.terminal.session import Session, with_session
 lazy from flota.client.stacks import data
 lazy from flota.client.stacks.actions import removal_errors, remove
+lazy from flota.terminal.interrupts import WaitTimedOut, wait_limit
+lazy from flota.terminal.stacks.reporting import printing
 lazy from flota.v1.volumes_pb2 import RemoveStackVolumesResponse
 
 

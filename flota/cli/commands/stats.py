@@ -7,7 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.streams.stats import Board, once, watch
 
 

@@ -7,17 +7,17 @@ from typing import Any
 import click
 
 from flota.cli.arguments.options import inspect_format_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.nagios import run_check
-lazy from flota.cli.output.colours import painted
-lazy from flota.cli.output.objects import print_object
-lazy from flota.cli.output.problems import consequence_lines, problem_data, problem_lines
-lazy from flota.cli.output.tables import align, table_lines
 lazy from flota.cli.overview import overview
-lazy from flota.specs.problems import by_cause, is_advice, is_alarm, severity_word
+lazy from flota.specs.messages.problems import by_cause, is_advice, is_alarm, severity_word
+lazy from flota.terminal.output.colours import painted
+lazy from flota.terminal.output.objects import print_object
+lazy from flota.terminal.output.problems import consequence_lines, problem_data, problem_lines
+lazy from flota.terminal.output.tables import align, table_lines
 lazy from flota.v1.problems_pb2 import Problem
 
 # Maximum lines per list, chosen so that the output fits one screen. Advice is limited for each code.

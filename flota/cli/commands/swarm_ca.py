@@ -4,19 +4,19 @@ from collections.abc import Callable, Collection
 
 import click
 
-from flota.cli.arguments.content import read_content
 from flota.cli.arguments.options import data_format_option, quiet_option, refused_option, wait_limit_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client.retry import retry_on_conflict
-lazy from flota.cli.interrupts import wait_limit
-lazy from flota.cli.output.objects import print_data
+from flota.terminal.content import read_content
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.client.watch import Selector, View, watch_until
 lazy from flota.rpc.auth import x509_facts
 lazy from flota.specs.syntax.units import duration_message, parse_duration
+lazy from flota.terminal.interrupts import wait_limit
+lazy from flota.terminal.output.objects import print_data
 lazy from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 lazy from flota.v1.objects_pb2 import Cluster, Node
 

@@ -5,17 +5,17 @@ from typing import Any
 
 import click
 
-from flota.cli.arguments.content import read_content
 from flota.cli.arguments.options import result_format_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import address_options, checked_address, cluster_options, unlock_words
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.settings.swarm import SWARM_SETTINGS
-lazy from flota.cli.output.objects import print_object
+from flota.terminal.content import read_content
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import apply_settings, read_settings
+lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.local_pb2 import InitRequest
 lazy from flota.v1.types_pb2 import NodeAvailability, NodeTunnels
 

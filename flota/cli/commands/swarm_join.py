@@ -5,18 +5,18 @@ import os
 import click
 lazy import grpc
 
+from flota.admin.provisioning import TESTED_BY_CALLER
 from flota.cli.arguments.options import result_format_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.provisioning import TESTED_BY_CALLER
-from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import address_options, checked_address
-lazy from flota.cli.arguments.content import read_content
-lazy from flota.cli.doctor.network_checks import warn_of_closed_paths
-lazy from flota.cli.output.objects import print_object
-lazy from flota.model.text_files import NOT_TEXT, decoded
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.doctor.network_checks import warn_of_closed_paths
 lazy from flota.specs.docker_api.responses import role
+lazy from flota.specs.syntax.text_files import NOT_TEXT, decoded
+lazy from flota.terminal.content import read_content
+lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.local_pb2 import JoinRequest, LeaveRequest
 lazy from flota.v1.types_pb2 import NodeAvailability
 

@@ -4,16 +4,16 @@ import sys
 
 import click
 
-from flota.cli.arguments.content import read_line
 from flota.cli.arguments.options import data_format_option, quiet_option
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import unlock_words
 from flota.client.retry import retry_on_conflict
-lazy from flota.cli.output.objects import print_data
-lazy from flota.specs.node_names import node_name
+from flota.terminal.content import read_line
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.specs.nodes.node_names import node_name
+lazy from flota.terminal.output.objects import print_data
 lazy from flota.v1.control_pb2 import GetClusterRequest, GetUnlockKeyRequest, ListNodesRequest, UpdateClusterRequest
 lazy from flota.v1.local_pb2 import InfoRequest, InfoResponse, UnlockRequest
 

@@ -3,13 +3,13 @@
 import click
 
 from flota.cli.arguments.options import quiet_option, result_format_option
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client.retry import retry_on_conflict
-from flota.model.command_lines import shell_words
-lazy from flota.cli.output.objects import print_object
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, UpdateClusterRequest
 
 

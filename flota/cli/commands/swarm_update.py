@@ -5,16 +5,16 @@ from typing import Any
 
 import click
 
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.cli.swarm.options import cluster_options, options_only_of, unlock_words
-from flota.cli.swarm.subnets import report_renumbering, subnet_change, subnet_options
 from flota.client.retry import retry_on_conflict
 from flota.specs.settings.swarm import SWARM_SETTINGS
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.progress.subnets import report_renumbering, subnet_change, subnet_options
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import apply_settings, read_flag, read_settings
-lazy from flota.model import features
+lazy from flota.specs import features
 lazy from flota.specs.networks.firewall_exemptions import Ports, exempt_owners
 lazy from flota.specs.settings.row import Setting
 lazy from flota.specs.syntax.ports import port_number, protocol_of

@@ -11,15 +11,15 @@ lazy import grpc
 
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, reads, with_session
 from flota.client.errors import ClientError
 from flota.client.session import failure_of
-lazy from flota.cli.output.objects import print_object
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, reads, with_session
 lazy from flota.cli.output.pretty import Lines
 lazy from flota.specs.docker_api import responses as docker_api
 lazy from flota.specs.docker_api.values import word
 lazy from flota.specs.syntax.units import format_duration, format_size
+lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 lazy from flota.v1.local_pb2 import InfoRequest, InfoResponse
 lazy from flota.v1.types_pb2 import NodeRole

@@ -4,12 +4,12 @@ import click
 lazy import grpc
 
 from flota.cli.arguments.options import format_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command, Group
-from flota.cli.output.screen import echo
-from flota.cli.output.sizes import listed_size
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, warn, with_session
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, warn, with_session
 lazy from flota.cli.output import disk_usage
 lazy from flota.cli.swarm.all_nodes import Answers, ask_all
 lazy from flota.v1.disks_pb2 import NodeDiskRequest

@@ -4,11 +4,11 @@ import click
 lazy import grpc
 
 from flota.cli import completion
-from flota.cli.failures import fail_with
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.client.session import failure_of
+from flota.terminal.failures import fail_with
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.v1.tasks_pb2 import SignalTaskRequest
 
 

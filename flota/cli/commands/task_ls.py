@@ -4,10 +4,10 @@ import click
 
 from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
 from flota.cli.groups import Command
-from flota.cli.session import Session, reads
+from flota.terminal.session import Session, reads
 lazy from flota.cli.arguments.object_filters import matching_tasks, task_filters
-lazy from flota.cli.output.tasks import hostnames, print_tasks
-lazy from flota.model.task_states import is_terminal, is_wanted
+lazy from flota.specs.task_states import is_terminal, is_wanted
+lazy from flota.terminal.output.tasks import hostnames, print_tasks
 lazy from flota.v1.control_pb2 import ListNodesRequest, ListTasksRequest
 
 _FILTERS = ("id", "name", "node", "label", "desired-state")

@@ -5,9 +5,9 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.output.tables import Column, print_rows, table_lines
-from flota.cli.session import Session, with_session
+from flota.terminal.output.screen import echo
+from flota.terminal.output.tables import Column, print_rows, table_lines
+from flota.terminal.session import Session, with_session
 lazy from flota.v1.tasks_pb2 import TopRequest
 
 

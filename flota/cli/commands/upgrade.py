@@ -10,23 +10,23 @@ lazy import asyncio
 import click
 
 from flota.cli.arguments.options import format_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-from flota.client.lines import multiline
-from flota.model.command_lines import shell_words
+from flota.client.text.lines import multiline
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.admin.packaging.libraries import PROCESSORS
+lazy from flota.admin.packaging.own_files import load_before_deletion
+lazy from flota.admin.upgrade.packages import PackageFile, distribute, own_package, package_folder, read_files
+lazy from flota.admin.upgrade.plan import Snapshot, UpgradePlan, in_order, is_manager, name_of
+lazy from flota.admin.upgrade.protections import print_missing_protections
+lazy from flota.admin.upgrade.run import RealSwarm, Stopped, Swarm, carry_out
+lazy from flota.admin.upgrade.target import Target, choose
 lazy from flota.cli.commands.backup import save
-lazy from flota.cli.output.tables import Column, print_rows
-lazy from flota.cli.packaging.libraries import PROCESSORS
-lazy from flota.cli.packaging.own_files import load_before_deletion
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.cli.upgrade.packages import PackageFile, distribute, own_package, package_folder, read_files
-lazy from flota.cli.upgrade.plan import Snapshot, UpgradePlan, in_order, is_manager, name_of
-lazy from flota.cli.upgrade.protections import print_missing_protections
-lazy from flota.cli.upgrade.run import RealSwarm, Stopped, Swarm, carry_out
-lazy from flota.cli.upgrade.target import Target, choose
 lazy from flota.specs.syntax.units import NANO, parse_duration
+lazy from flota.terminal.output.tables import Column, print_rows
 lazy from flota.v1.upgrades_pb2 import NodeRelease, Package
 
 _BACKUPS = Path("/var/backups/flota")

@@ -17,21 +17,21 @@ from flota.base.wall_time import wall_time
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
-from flota.cli.output.screen import echo
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
-from flota.client.addresses import TCP, address_of, machines_of
+from flota.client.connection.addresses import TCP, address_of, machines_of
 from flota.client.files import read_file
-from flota.client.lines import multiline
-from flota.model.command_lines import shell_words
-from flota.model.stack_names import covers, is_prefix
-from flota.specs.ownership import STACK
+from flota.client.text.lines import multiline
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.stacks.stack_names import covers, is_prefix
 from flota.specs.syntax.pairs import join_fields
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, with_session
 lazy from flota.base.files import path_checks
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.client.credentials import Credentials, pack
+lazy from flota.client.connection.credentials import Credentials, pack
 lazy from flota.rpc.auth.key_requests import create_request
 lazy from flota.specs.syntax.units import NANO, format_cpus, format_size, parse_cpus, parse_duration, parse_size
 lazy from flota.v1.control_pb2 import ListServicesRequest

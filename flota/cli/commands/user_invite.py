@@ -15,12 +15,12 @@ from flota.cli.commands.user import (
     stack_option,
 )
 from flota.cli.commands.user_removal import warn_of_resignation
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-lazy from flota.client.invitations import Invitation
-lazy from flota.specs.dashboard import invitation_url
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.client.users.invitations import Invitation
+lazy from flota.specs.access.dashboard import invitation_url
 lazy from flota.v1.control_pb2 import GetClusterRequest
 lazy from flota.v1.users_pb2 import InviteUserRequest, UpdateUserRequest, UserRole
 

@@ -3,14 +3,14 @@
 import click
 
 from flota.cli import completion
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
-from flota.client.lines import multiline
-from flota.specs.delegations import described, removal_effects
+from flota.client.text.lines import multiline
+from flota.specs.access.delegations import described, removal_effects
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.batch import remove_each
-lazy from flota.client.users import of_resignation
+lazy from flota.client.users.users import of_resignation
 lazy from flota.v1.users_pb2 import GetCallerRequest, RemoveUserRequest, TransferOwnershipRequest, UserRole
 
 

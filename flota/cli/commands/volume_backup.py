@@ -18,21 +18,21 @@ from flota.cli.arguments.options import (
     result_format_option,
     wait_limit_option,
 )
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command, Group
-from flota.cli.output.backups import described
-from flota.cli.output.screen import echo
-from flota.cli.questions import confirmed
-from flota.cli.session import Session, with_session
 from flota.cli.volumes import backups
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
-from flota.model.command_lines import shell_words
-lazy from flota.cli.interrupts import wait_limit
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.backups import described
+from flota.terminal.output.screen import echo
+from flota.terminal.questions import confirmed
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.outcome import FollowOptions
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.model.task_states import is_terminal
 lazy from flota.specs.syntax.units import duration_message, parse_duration
+lazy from flota.specs.task_states import is_terminal
+lazy from flota.terminal.interrupts import wait_limit
 lazy from flota.v1.backups_pb2 import (
     BackupLocation,
     BackUpRequest,

@@ -3,11 +3,11 @@
 import click
 
 from flota.cli.arguments.options import label_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.cli.volumes.options import node_option
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.cli.service.values import strict_key_value
 lazy from flota.cli.volumes import actions as volumes

@@ -4,10 +4,10 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import label_option, quiet_option, result_format_option
-from flota.cli.failures import OUTPUT_CLOSED, BadFlag
 from flota.cli.groups import Command
-from flota.cli.session import Session, with_session
 from flota.cli.volumes.options import node_option
+from flota.terminal.failures import OUTPUT_CLOSED, BadFlag
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.cli.volumes import data
 lazy from flota.specs.syntax.pairs import key_value

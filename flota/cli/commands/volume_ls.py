@@ -8,20 +8,20 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, format_option, inspect_format_option, quiet_option
-from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
-from flota.cli.output.screen import echo
-from flota.cli.output.sizes import listed_size
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, reads, reads_unless
 from flota.cli.volumes import homes as volume_homes
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.errors import Missing
-from flota.client.formatting import labels_text, natural, suggestion
-from flota.client.lines import not_found
+from flota.client.text.formatting import labels_text, natural, suggestion
+from flota.client.text.lines import not_found
 from flota.specs.docker_api.filters import Table
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, reads, reads_unless
 lazy from flota.cli.arguments.object_filters import matching_names, without_invalid_patterns
 lazy from flota.cli.volumes import actions as volumes
 lazy from flota.cli.volumes.actions import Placed

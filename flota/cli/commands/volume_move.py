@@ -5,14 +5,14 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import format_option, quiet_option, row_filter_option, wait_limit_option
-from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, with_session
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
-lazy from flota.cli.volumes import moves as moving
 lazy from flota.specs.syntax.units import parse_size
+lazy from flota.terminal.progress import moves as moving
 lazy from flota.v1.volume_transfers_pb2 import CancelVolumeMoveRequest, ListVolumeMovesRequest, MoveVolumeRequest
 
 _COLUMNS = tuple(Column(name, name.upper()) for name in ("Volumes", "From", "To", "Cause", "State", "Details"))

@@ -5,12 +5,12 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, with_session
 from flota.cli.volumes.homes import age_of
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
-lazy from flota.cli.output.objects import print_data
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, with_session
+lazy from flota.terminal.output.objects import print_data
 lazy from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 
 

@@ -7,16 +7,16 @@ from flota.cli import completion
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.options import filter_option, force_option
 from flota.cli.batch import remove_each
-from flota.cli.failures import BadFlag, fail_with
 from flota.cli.groups import Command
-from flota.cli.output.screen import echo
-from flota.cli.output.sizes import listed_size
-from flota.cli.questions import confirmed
-from flota.cli.session import Session, with_session
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.session import failure_of
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag, fail_with
+from flota.terminal.output.screen import echo
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.questions import confirmed
+from flota.terminal.session import Session, with_session
 lazy from flota.cli.volumes import actions as volumes
 lazy from flota.v1.local_pb2 import PruneVolumesRequest
 

@@ -11,8 +11,8 @@ from fnmatch import fnmatchcase
 import click
 
 from flota.cli.help import sections
-from flota.cli.output.screen import width_of
-from flota.cli.output.wrapping import filled, wrapped_command
+from flota.terminal.output.screen import width_of
+from flota.terminal.output.wrapping import filled, wrapped_command
 
 type Row = tuple[str, str]
 

@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
-from flota.cli.output.sizes import listed_size
-from flota.cli.output.tables import Column
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.output.tables import Column
 from flota.v1.local_pb2 import DiskItem, GetDiskUsageResponse
 
 _NONE = "<none>"

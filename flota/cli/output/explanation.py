@@ -2,19 +2,19 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from flota.cli.output.problems import problem_lines
-from flota.cli.output.screen import is_for_people
-from flota.cli.output.tables import align, table_lines
-from flota.cli.output.tasks import task_names, with_task_names
-from flota.client.formatting import since
-from flota.client.lines import multiline
-from flota.client.rollout import release_facts
-from flota.client.summaries import mode_words
-from flota.model.task_states import short_name, slot_name
+from flota.client.text.formatting import since
+from flota.client.text.lines import multiline
+from flota.client.text.rollout import release_facts
+from flota.client.text.summaries import mode_words
 from flota.specs.docker_api.values import word
 from flota.specs.rollout.lifecycle import Phase, classify
-from flota.specs.schedules import schedule_facts
+from flota.specs.services.schedules import schedule_facts
 from flota.specs.services.service_tasks import at_rest, awaits_restart, is_asleep, is_to_restart
+from flota.specs.task_states import short_name, slot_name
+from flota.terminal.output.problems import problem_lines
+from flota.terminal.output.screen import is_for_people
+from flota.terminal.output.tables import align, table_lines
+from flota.terminal.output.tasks import task_names, with_task_names
 from flota.v1.checks_pb2 import ListRefusalsResponse
 from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict, TaskExplanation
 from flota.v1.objects_pb2 import Service, Task

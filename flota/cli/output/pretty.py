@@ -7,8 +7,8 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from flota.cli.output.screen import Escaped
-from flota.client.lines import multiline
+from flota.client.text.lines import multiline
+from flota.terminal.output.screen import Escaped
 
 _WIDTH = 24
 

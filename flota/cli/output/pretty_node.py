@@ -3,7 +3,7 @@
 import base64
 
 from flota.cli.output.pretty import Lines
-from flota.client.formatting import capital
+from flota.client.text.formatting import capital
 from flota.specs.docker_api.responses import availability, reachability, role
 from flota.specs.docker_api.values import iso_time, word
 from flota.specs.syntax.units import format_cpus, format_size

@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Mapping
 
 from flota.cli.output.pretty import Lines
-from flota.client.formatting import since
-from flota.client.summaries import mode_words, protocol_word
-from flota.model.routes.reverse_proxy import title_of
+from flota.client.text.formatting import since
+from flota.client.text.summaries import mode_words, protocol_word
 from flota.specs.docker_api.values import word
-from flota.specs.schedules import schedule_facts
+from flota.specs.routing.reverse_proxy import title_of
 from flota.specs.services.replicas import replicas_of
+from flota.specs.services.schedules import schedule_facts
 from flota.specs.services.service_tasks import is_asleep
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.row import Setting

@@ -2,15 +2,15 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from flota.cli.output.tasks import nothing_listens
-from flota.cli.session import Session
-from flota.model.command_lines import shell_words
-from flota.model.routes.reverse_proxy import DASHBOARD, retry_advice
-from flota.model.routes.route_order import backend_port
-from flota.model.task_states import is_replica, is_wanted
-from flota.specs.dashboard import as_service
+from flota.specs.access.dashboard import as_service
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.rollout.lifecycle import is_slow_to_listen, is_started_and_healthy
+from flota.specs.routing.reverse_proxy import DASHBOARD, retry_advice
+from flota.specs.routing.route_order import backend_port
 from flota.specs.services.service_tasks import is_asleep
+from flota.specs.task_states import is_replica, is_wanted
+from flota.terminal.output.tasks import nothing_listens
+from flota.terminal.session import Session
 from flota.v1.control_pb2 import (
     GetClusterRequest,
     GetServiceRequest,

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from functools import cached_property
 from urllib.parse import urlsplit
 
-from flota.cli.failures import CommandFailed
-from flota.cli.session import Session
 from flota.client.errors import status_of
-from flota.client.site_certificates import certificate_for, certificates_for
-from flota.model.routes.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
-from flota.model.routes.route_order import GUARDS, LIMITS, normal_path
+from flota.client.routing.site_certificates import certificate_for, certificates_for
 from flota.specs.routing.matching import Request, expression_of, overridden_protocol, replace_all, route_for, tls_for
+from flota.specs.routing.reverse_proxy import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
+from flota.specs.routing.route_order import GUARDS, LIMITS, normal_path
 from flota.specs.syntax.routes import PROTOCOLS
+from flota.terminal.failures import CommandFailed
+from flota.terminal.session import Session
 from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest, ListRoutesResponse
 from flota.v1.objects_pb2 import Node
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition, RouteStep

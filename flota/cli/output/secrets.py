@@ -4,11 +4,11 @@ from collections.abc import Iterable
 
 from flota.cli.arguments.filters import Filters
 from flota.cli.output.pretty import Lines
-from flota.cli.output.tables import Column, print_rows
-from flota.client.formatting import labels_text, natural, since
+from flota.client.text.formatting import labels_text, natural, since
 from flota.specs.docker_api.filters import passes
 from flota.specs.docker_api.swarm_filters import FILES
 from flota.specs.docker_api.values import iso_time
+from flota.terminal.output.tables import Column, print_rows
 from flota.v1.objects_pb2 import Config, Secret
 
 _ID, _NAME, _DRIVER = Column("ID", "ID"), Column("Name", "NAME"), Column("Driver", "DRIVER")

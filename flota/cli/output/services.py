@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable, Mapping
 
-from flota.cli.output.tables import Column, print_rows
-from flota.client.formatting import natural, short_id, short_image
-from flota.client.summaries import mode_words, ports_text
+from flota.client.text.formatting import natural, short_id, short_image
+from flota.client.text.summaries import mode_words, ports_text
 from flota.specs.services.service_tasks import is_asleep, is_scheduled
+from flota.terminal.output.tables import Column, print_rows
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Service
-lazy from flota.specs.schedules import last_result, result_text, scheduled_time_text
+lazy from flota.specs.services.schedules import last_result, result_text, scheduled_time_text
 
 COLUMNS = (
     Column("ID", "ID"),

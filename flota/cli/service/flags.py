@@ -7,7 +7,6 @@ import copy
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from flota.cli.failures import BadFlag
 from flota.cli.service.lists import Warn, change_lists
 from flota.cli.service.options import LISTS
 from flota.cli.service.scalars import apply_settings, read_settings
@@ -15,6 +14,7 @@ from flota.client.services import set_replicas
 from flota.specs.errors import did_you_mean
 from flota.specs.settings.row import Setting
 from flota.specs.settings.service import SERVICE_SETTINGS
+from flota.terminal.failures import BadFlag
 from flota.v1.specs_pb2 import ServiceSpec
 
 MODES = ("replicated", "global", "replicated-job", "global-job")

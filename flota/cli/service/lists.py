@@ -9,14 +9,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from flota.cli.failures import BadFlag
 from flota.cli.service import values
 from flota.cli.service.options import LISTS
 from flota.cli.service.scalars import read_flag
-from flota.model.routes.reverse_proxy import place_of
-from flota.specs import capabilities
+from flota.specs.containers import capabilities
 from flota.specs.errors import BadValue, did_you_mean
 from flota.specs.networks.policy import inherit_allow
+from flota.specs.routing.reverse_proxy import place_of
 from flota.specs.services.secret_variables import reference
 from flota.specs.settings.row import Setting
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
@@ -27,6 +26,7 @@ from flota.specs.syntax.pairs import key_value
 from flota.specs.syntax.ports import parse_port, port_number, protocol_of
 from flota.specs.syntax.routes import parse_place, parse_route
 from flota.specs.volumes.backup_syntax import parse_backup
+from flota.terminal.failures import BadFlag
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import ConfigReference, GenericResource, PortConfig, SecretReference
 

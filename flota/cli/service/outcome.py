@@ -8,22 +8,22 @@ from typing import NamedTuple
 
 lazy import grpc
 
-from flota.cli.failures import CommandFailed
-from flota.cli.output.screen import echo
-from flota.cli.session import Session, warn
 from flota.client.errors import NotConverged
-from flota.client.lines import multiline
 from flota.client.services import send_update, set_spec
 from flota.client.session import failure_of
-from flota.model.command_lines import shell_words
-lazy from flota.cli.output.objects import print_object
-lazy from flota.cli.progress import wait_for
+from flota.client.text.lines import multiline
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session, warn
 lazy from flota.cli.service.preview import preview
-lazy from flota.cli.service.shortfalls import shortfalls
 lazy from flota.specs.findings import Finding
 lazy from flota.specs.rollout import updates
 lazy from flota.specs.rollout.slots import Slot, survey
-lazy from flota.specs.schedules import scheduled_time_text
+lazy from flota.specs.services.schedules import scheduled_time_text
+lazy from flota.terminal.output.objects import print_object
+lazy from flota.terminal.progress.progress import wait_for
+lazy from flota.terminal.progress.shortfalls import shortfalls
 lazy from flota.v1.control_pb2 import ListFilters, ListTasksRequest, UpdateServiceRequest
 lazy from flota.v1.objects_pb2 import Service, Task
 lazy from flota.v1.specs_pb2 import ServiceSpec

@@ -2,12 +2,12 @@
 
 from collections.abc import Iterable
 
-from flota.cli.output.objects import print_object
-from flota.cli.output.screen import echo
-from flota.cli.session import Session
-from flota.cli.stack.planning import step_data, step_lines
 from flota.client.services import check_update
 from flota.stacks.plan import plan_update
+from flota.terminal.output.objects import print_object
+from flota.terminal.output.screen import echo
+from flota.terminal.session import Session
+from flota.terminal.stacks.planning import step_data, step_lines
 from flota.v1.control_pb2 import ListNetworksRequest, ListServiceStatusesRequest, UpdateServiceRequest
 from flota.v1.objects_pb2 import Service
 

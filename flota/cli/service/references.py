@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 from flota.client import lookup
 from flota.client.errors import Missing
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.services import secret_variables
 from flota.specs.syntax.pairs import join_fields
 from flota.specs.versions import KINDS, File, first_version_in, full_name, mounted_by, name_of
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import FileTarget
-lazy from flota.cli.session import Session
+lazy from flota.terminal.session import Session
 
 _DEFAULT_MODE = 0o444
 

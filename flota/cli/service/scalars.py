@@ -3,13 +3,13 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import IO, Any
 
-from flota.cli.arguments.content import read_limited
-from flota.cli.failures import BadFlag
 from flota.client.files import read_file
-from flota.model.text_files import NOT_TEXT, decoded
 from flota.specs.errors import BadValue
 from flota.specs.settings.row import Setting
 from flota.specs.settings.values import assign, syntax_of
+from flota.specs.syntax.text_files import NOT_TEXT, decoded
+from flota.terminal.content import read_limited
+from flota.terminal.failures import BadFlag
 from flota.v1.specs_pb2 import RequiredSignature
 
 

@@ -4,9 +4,10 @@ import ipaddress
 import re
 from collections.abc import Callable
 
-from flota.specs import capabilities, constraints
-from flota.specs.enum_names import words
+from flota.specs import constraints
+from flota.specs.containers import capabilities
 from flota.specs.errors import BadValue, SpecError, did_you_mean
+from flota.specs.messages.enum_names import words
 from flota.specs.rules.container import check_capability, check_ulimits, is_domain
 from flota.specs.syntax.hosts import parse_host
 from flota.specs.syntax.pairs import read_pairs

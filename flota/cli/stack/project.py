@@ -7,15 +7,14 @@ from typing import Any
 
 import click
 
-from flota.cli.arguments.content import read_limited
 from flota.cli.arguments.options import all_of
-from flota.cli.failures import BadFlag, CommandFailed
-from flota.cli.output.screen import echo
-from flota.model.command_lines import shell_words
-from flota.model.text_files import decoded
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.syntax.text_files import decoded
 from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES, SUFFIXES
+from flota.terminal.content import read_limited
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.screen import echo
 lazy from flota.base.files import path_checks
-lazy from flota.cli.stack.shipping import LocalFolder
 lazy from flota.specs.errors import BadValue
 lazy from flota.stacks.compose.loading import Project, Source, load, project_folder, read_source
 lazy from flota.stacks.errors import ComposeError
@@ -25,6 +24,7 @@ lazy from flota.stacks.translation.names import check_stack_name
 lazy from flota.stacks.translation.objects import use_sources
 lazy from flota.stacks.translation.relative_mounts import translate_with_files
 lazy from flota.stacks.translation.stack import translate
+lazy from flota.terminal.stacks.shipping import LocalFolder
 lazy from flota.v1.following_pb2 import DeployedStorage
 
 ship_option = click.option(

@@ -11,18 +11,18 @@ from typing import Any
 import click
 
 from flota.base.wall_time import wall_time_ns
-from flota.cli.failures import BadFlag
-from flota.cli.output.screen import echo, echo_rendered
 from flota.cli.streams.following import while_read
 from flota.client.reconnect import fail_over
 from flota.rpc.resuming import resumed
 from flota.specs.event_cursor import EventCursor
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.screen import echo, echo_rendered
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
 lazy from flota.cli.arguments.filters import Filters
-lazy from flota.cli.session import Session
 lazy from flota.stacks.compose.writing import any_to_yaml
 lazy from flota.templates import Row, Template, TemplateError, to_json
+lazy from flota.terminal.session import Session
 
 # Maps Docker's object kinds to flota's.
 _DOCKERS_KINDS = {"container": "task", "daemon": "node"}

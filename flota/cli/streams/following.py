@@ -5,7 +5,7 @@ import sys
 from collections.abc import Coroutine
 from typing import Any
 
-from flota.cli.output.closed_streams import is_unread
+from flota.terminal.output.closed_streams import is_unread
 
 _CHECK_SECONDS = 0.25
 

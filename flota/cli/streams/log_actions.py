@@ -3,19 +3,19 @@
 import sys
 from collections.abc import Sequence
 
-from flota.cli.failures import BadFlag
-from flota.cli.output.colours import wanted
-from flota.cli.output.screen import echo
 from flota.client.errors import ClientError, Missing
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import BadFlag
+from flota.terminal.output.colours import wanted
+from flota.terminal.output.screen import echo
 lazy from flota.cli.arguments.log_options import LogFlags
-lazy from flota.cli.session import Session
 lazy from flota.cli.streams.following import while_read
 lazy from flota.cli.streams.logs import Style, Writer
 lazy from flota.client.logs import follow
 lazy from flota.client.stacks.logs import follow_stack
 lazy from flota.specs.services.replicas import has_one_replica
 lazy from flota.specs.syntax.units import format_size
+lazy from flota.terminal.session import Session
 lazy from flota.v1.logs_pb2 import LogSelector, PurgeLogsRequest
 lazy from flota.v1.objects_pb2 import Service, Task
 

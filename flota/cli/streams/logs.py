@@ -12,16 +12,16 @@ from typing import TextIO
 
 lazy import grpc
 
-from flota.cli.output.screen import echo, escaped
-from flota.client.formatting import short_id
 from flota.client.logs import BatchSink
 from flota.client.reconnect import is_manager_lost
-from flota.model.task_states import slot_name
-from flota.specs.line_breaks import LineBreaks, Previews
-from flota.specs.log_lines import Line, Source, source_of, sources_of, stamp
+from flota.client.text.formatting import short_id
+from flota.specs.logs.line_breaks import LineBreaks, Previews
+from flota.specs.logs.log_lines import Line, Source, source_of, sources_of, stamp
+from flota.specs.task_states import slot_name
+from flota.terminal.output.screen import echo, escaped
 from flota.v1.logs_pb2 import LogStream
 lazy from flota.cli.arguments.log_options import LogFlags
-lazy from flota.cli.session import Session
+lazy from flota.terminal.session import Session
 lazy from flota.v1.control_pb2 import GetNodeRequest, GetTaskRequest
 lazy from flota.v1.objects_pb2 import Task
 

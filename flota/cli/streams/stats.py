@@ -12,20 +12,20 @@ from typing import Any
 
 lazy import grpc
 
-from flota.cli.output.screen import echo, order
-from flota.cli.output.sizes import listed_size
-from flota.cli.output.tables import Column, print_rows
 from flota.cli.streams.following import while_read
 from flota.client.errors import status_of
-from flota.client.formatting import natural, short_id
 from flota.client.reconnect import fail_over, is_manager_lost
-from flota.client.summaries import cpu_percent
+from flota.client.text.formatting import natural, short_id
+from flota.client.text.summaries import cpu_percent
 from flota.rpc.resuming import resumed
 from flota.specs.syntax.units import format_size
+from flota.terminal.output.screen import echo, order
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.output.tables import Column, print_rows
 from flota.v1.tasks_pb2 import StatsRequest, StatsResponse, TaskStats
 from flota.v1.types_pb2 import NodeState
-lazy from flota.cli.output.tasks import hostnames
-lazy from flota.cli.session import Session
+lazy from flota.terminal.output.tasks import hostnames
+lazy from flota.terminal.session import Session
 lazy from flota.v1.control_pb2 import ListNodesRequest
 
 _COLUMNS = (

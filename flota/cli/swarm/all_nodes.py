@@ -6,11 +6,11 @@ lazy import asyncio
 
 lazy import grpc
 
-from flota.cli.failures import CommandFailed
 from flota.client.session import failure_of
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
+from flota.terminal.failures import CommandFailed
 from flota.v1.control_pb2 import ListNodesRequest
-lazy from flota.cli.session import Session
+lazy from flota.terminal.session import Session
 
 # Limit of concurrent requests to nodes.
 _AT_ONCE = 32

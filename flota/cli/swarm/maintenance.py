@@ -6,19 +6,19 @@ from contextlib import suppress
 
 import grpc
 
-from flota.cli.failures import CommandFailed
-from flota.cli.output.objects import print_data
-from flota.cli.output.screen import echo
-from flota.cli.output.tables import Column, print_rows
 from flota.client.errors import status_of
 from flota.client.findings import findings_of
 from flota.client.watch import Selector, View, watch_until
-from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
-from flota.specs.node_names import node_name
-from flota.specs.reboots import is_pending, phase_word
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
+from flota.specs.nodes.reboots import is_pending, phase_word
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.objects import print_data
+from flota.terminal.output.screen import echo
+from flota.terminal.output.tables import Column, print_rows
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, PlanMaintenanceRequest, PlannedTask
-lazy from flota.cli.session import Session
+lazy from flota.terminal.session import Session
 lazy from flota.v1.objects_pb2 import Node
 
 # Seconds for the plans of all nodes together, before they are queued.

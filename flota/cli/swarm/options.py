@@ -7,10 +7,10 @@ import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import all_of, refused_option, setting_option
-from flota.cli.failures import BadFlag
-from flota.client.addresses import split_address
-from flota.client.lines import multiline
+from flota.client.connection.addresses import split_address
+from flota.client.text.lines import multiline
 from flota.specs.settings.swarm import SWARM_SETTINGS
+from flota.terminal.failures import BadFlag
 
 DEFAULT_PORT = 2377
 

@@ -9,15 +9,15 @@ lazy import asyncio
 
 lazy import grpc
 
-from flota.cli.failures import CommandFailed
-from flota.cli.output.screen import echo
 from flota.client import lookup
 from flota.client.errors import status_of
-from flota.client.formatting import suggestion
-from flota.client.lines import not_found
-from flota.model.command_lines import shell_words
-lazy from flota.cli.session import Session
+from flota.client.text.formatting import suggestion
+from flota.client.text.lines import not_found
+from flota.specs.messages.command_lines import shell_words
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.screen import echo
 lazy from flota.client.session import failure_of
+lazy from flota.terminal.session import Session
 lazy from flota.v1.control_pb2 import ListNodesRequest
 lazy from flota.v1.local_pb2 import (
     CreateVolumeRequest,

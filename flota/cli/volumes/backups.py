@@ -7,19 +7,19 @@ import click
 lazy from google.protobuf.empty_pb2 import Empty
 
 from flota.cli import completion
-from flota.cli.failures import CommandFailed
-from flota.cli.output.backups import backup_row, described
-from flota.cli.output.screen import echo
-from flota.cli.output.sizes import listed_size
-from flota.cli.output.tables import Column, print_rows
-from flota.client.formatting import since
-from flota.client.lines import multiline
+from flota.client.text.formatting import since
+from flota.client.text.lines import multiline
+from flota.terminal.failures import CommandFailed
+from flota.terminal.output.backups import backup_row, described
+from flota.terminal.output.screen import echo
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.output.tables import Column, print_rows
 lazy from flota.cli.arguments.filters import Filters
-lazy from flota.cli.output.objects import print_data, print_object
-lazy from flota.cli.output.tasks import hostnames
-lazy from flota.cli.session import Session
 lazy from flota.integrations.restic.snapshots import unreadable_text
 lazy from flota.specs.volumes.backup_status import remark, state, time_taken
+lazy from flota.terminal.output.objects import print_data, print_object
+lazy from flota.terminal.output.tasks import hostnames
+lazy from flota.terminal.session import Session
 lazy from flota.v1.backups_pb2 import (
     BackupLocation,
     BackUpRequest,

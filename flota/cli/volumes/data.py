@@ -11,14 +11,14 @@ from contextlib import ExitStack, aclosing, contextmanager, suppress
 import grpc
 
 from flota.cli.arguments.destinations import atomic_file
-from flota.cli.failures import BadFlag, CommandFailed
-from flota.cli.output.objects import print_objects
-from flota.cli.output.screen import echo
-from flota.cli.output.sizes import listed_size
-from flota.cli.session import Session
-from flota.cli.streams import terminal
 from flota.client import lookup, volume_data
 from flota.client.names import explained
+from flota.terminal.failures import BadFlag, CommandFailed
+from flota.terminal.output.objects import print_objects
+from flota.terminal.output.screen import echo
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.session import Session
+from flota.terminal.streams import terminal
 from flota.v1.types_pb2 import NodeRole
 from flota.v1.volume_data_pb2 import DataProgress, ExportRequest, ImportResult, ImportStart
 lazy from flota.v1.local_pb2 import ListVolumesRequest

@@ -5,12 +5,12 @@ from typing import Any
 
 lazy from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.cli.output.sizes import listed_size
-from flota.cli.session import warn
 from flota.client.errors import status_of
-lazy from flota.cli.session import Session
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.session import warn
 lazy from flota.specs.docker_api.values import time_of
 lazy from flota.specs.syntax.units import NANO, format_duration
+lazy from flota.terminal.session import Session
 lazy from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
 lazy from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse, TransferProgress
 

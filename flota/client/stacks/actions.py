@@ -9,11 +9,12 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from flota.client import lookup, route_hosts
+from flota.client import lookup
 from flota.client.errors import Missing, NotResolved, Refused
 from flota.client.findings import findings_of
-from flota.client.image_pins import keep_mounts_pinned, pin_all
-from flota.client.registry_auth import credentials_for
+from flota.client.images.image_pins import keep_mounts_pinned, pin_all
+from flota.client.images.registry_auth import credentials_for
+from flota.client.routing import route_hosts
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, judged, services_of
@@ -21,9 +22,9 @@ from flota.client.stacks.large.deploy_lock import who
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.queueing import Call, submit
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
-from flota.model.command_lines import shell_words
-from flota.model.networks.network_options import PREDEFINED
 from flota.specs.findings import Finding, Severity, at_least
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.networks.network_options import PREDEFINED
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.translation.names import IMAGE
 from flota.v1 import stack_pb2 as api

@@ -8,7 +8,7 @@ import grpc
 from flota.client.errors import Refused
 from flota.client.stacks.inventory import services_of
 from flota.specs.findings import Finding
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes import hand_backs
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.control_pb2 import ListNodesRequest

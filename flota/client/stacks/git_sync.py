@@ -4,13 +4,13 @@ from collections.abc import Callable
 lazy import asyncio
 
 from flota.client.errors import Missing, NotConverged, Unavailable
-from flota.client.formatting import since
-from flota.client.lines import multiline
-from flota.model.command_lines import shell_words
+from flota.client.text.formatting import since
+from flota.client.text.lines import multiline
 from flota.specs.findings import Finding
-from flota.specs.fixes import as_lines
-from flota.specs.git_sync import preparation_of, short, state_of, stored_state_of
-from flota.specs.stack_releases import ways_out_of_hold
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import as_lines
+from flota.specs.stacks.git_sync import preparation_of, short, state_of, stored_state_of
+from flota.specs.stacks.stack_releases import ways_out_of_hold
 from flota.v1.following_pb2 import (
     ENV_FILE_VALUES_COMMITTED,
     FollowedStack,

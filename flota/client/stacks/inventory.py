@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from flota.client.errors import Missing
 from flota.client.session import Session
-from flota.model.command_lines import shell_words
-from flota.model.stack_records import is_record
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.stacks.stack_records import is_record
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.control_pb2 import (

@@ -13,7 +13,7 @@ from flota.client.session import Session
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.reporting import Reporter, wait_for
 from flota.specs.findings import Finding
-from flota.specs.stack_releases import mix_of
+from flota.specs.stacks.stack_releases import mix_of
 from flota.v1.stack_pb2 import Release, StackEvent, StackRun, WatchStackRunRequest
 lazy from flota.client.waiting import Display, failure_report
 

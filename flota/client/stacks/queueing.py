@@ -8,12 +8,12 @@ from contextlib import suppress
 import grpc
 
 from flota.client.errors import Conflict, Forbidden, Refused
-from flota.client.lines import error_line
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.stacks.reporting import Reporter
-from flota.model.ids import new_id
+from flota.client.text.lines import error_line
 from flota.rpc.errors import names_in, reason_of
+from flota.specs.ids import new_id
 from flota.v1.stack_pb2 import QueueForStackRequest, QueueForStackResponse, RunOptions
 
 _POLL_SECONDS = 0.25

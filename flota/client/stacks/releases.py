@@ -5,7 +5,7 @@ from flota.client.stacks.inventory import services_of
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.reporting import Reporter
 from flota.specs.findings import Finding
-from flota.specs.stack_releases import has_way_back, is_active, no_way_back
+from flota.specs.stacks.stack_releases import has_way_back, is_active, no_way_back
 from flota.v1.stack_pb2 import DecideReleaseRequest, GetStackRequest, Release
 
 

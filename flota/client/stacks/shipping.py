@@ -9,9 +9,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from flota.base.wall_time import wall_time
-from flota.client.building import Options, build
 from flota.client.errors import ClientError
-from flota.specs.image_ownership import BUILT_FOR
+from flota.client.images.building import Options, build
+from flota.specs.images.image_ownership import BUILT_FOR
 from flota.v1.types_pb2 import Mount
 lazy from flota.client.session import Session
 lazy from flota.stacks.model import Stack

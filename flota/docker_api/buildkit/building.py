@@ -11,11 +11,11 @@ from flota.docker_api.buildkit import client, ssh
 from flota.docker_api.buildkit.connections import Sessions
 from flota.docker_api.buildkit.progress import Progress, Steps
 from flota.docker_api.buildkit.requests import Wanted
-from flota.model.image_references import ImageReference
 from flota.rpc.errors import InvalidArgument
 from flota.rpc.uploads import exchange
 from flota.specs.dockerfile.context_paths import EVERYTHING
 from flota.specs.dockerfile.parser import LARGEST
+from flota.specs.images.image_references import ImageReference
 from flota.v1.local_pb2 import BuildImageRequest, BuildQuestion, Image
 
 if TYPE_CHECKING:

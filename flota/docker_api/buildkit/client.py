@@ -19,10 +19,10 @@ from flota.docker_api.buildkit.messages_pb2 import (
     Name,
     Packet,
 )
-from flota.model.registry_logins import HUB, HUB_SERVER, encoded, registry_host
-from flota.model.text_files import decoded
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.dockerfile.context_paths import EVERYTHING
+from flota.specs.images.registry_logins import HUB, HUB_SERVER, encoded, registry_host
+from flota.specs.syntax.text_files import decoded
 
 _MAX_FILES = 2_000_000
 # Read-ahead limit: the bytes of file content that may be requested but not yet received.

@@ -16,10 +16,10 @@ from flota.docker_api.buildkit.requests import Wanted
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.streams import Streaming
 from flota.docker_api.translation import build as shapes
-from flota.model.error_reasons import Reason
 from flota.rpc.errors import FailedPrecondition, names_in, reason_of
 from flota.rpc.uploads import exchange
 from flota.specs.docker_api.filters import select
+from flota.specs.messages.error_reasons import Reason
 from flota.v1.local_pb2 import (
     BuildImageMessage,
     BuildImageRequest,

@@ -21,10 +21,10 @@ from flota.docker_api.streams import Streaming
 from flota.docker_api.translation import container
 from flota.docker_api.translation.container_inspected import inspected, with_links, without_own_alias
 from flota.docker_api.translation.host_config import driver_options
-from flota.model.task_states import is_terminal, task_name
 from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied
 from flota.specs.docker_api.filters import select
 from flota.specs.services.command_lines import PS_NAMES_ONLY, PS_REFUSAL, is_default_ps
+from flota.specs.task_states import is_terminal, task_name
 from flota.v1.containers_pb2 import (
     ContainerLogsRequest,
     PauseContainerRequest,

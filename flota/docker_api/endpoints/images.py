@@ -14,10 +14,10 @@ from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.streams import Streaming, passed_on
 from flota.docker_api.translation import image as shapes
 from flota.docker_api.translation.fields import Fields, parse_json
-from flota.model.go_json import IMAGE_CONFIG, read_json
-from flota.model.platforms import normal_architecture
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.docker_api.filters import select
+from flota.specs.docker_api.go_json import IMAGE_CONFIG, read_json
+from flota.specs.images.platforms import normal_architecture
 from flota.v1.local_pb2 import (
     Chosen,
     Image,

@@ -17,9 +17,9 @@ from flota.docker_api.translation.container import log_attributes
 from flota.rpc.errors import InvalidArgument
 from flota.rpc.resuming import resumed
 from flota.specs.docker_api.values import parse_time
-from flota.specs.line_breaks import LineBreaks
-from flota.specs.log_cursor import LogCursor
-from flota.specs.log_lines import Line, Source, line_of, sources_of, stamp, unpack
+from flota.specs.logs.line_breaks import LineBreaks
+from flota.specs.logs.log_cursor import LogCursor
+from flota.specs.logs.log_lines import Line, Source, line_of, sources_of, stamp, unpack
 from flota.v1.control_pb2 import GetServiceRequest, GetTaskRequest
 from flota.v1.logs_pb2 import (
     LogOptions,

@@ -13,14 +13,14 @@ from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import container, requests
 from flota.docker_api.translation.machine import is_manager
 from flota.docker_api.translation.unsupported import refuse_of_bridge
-from flota.model.networks.network_options import BRIDGE, PREDEFINED
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import AlreadyExists, NotFound, Unsupported
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
 from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork, networks_of
 from flota.specs.findings import Finding
-from flota.specs.ineffective import clean_overlay, mistyped_encryption
+from flota.specs.networks.network_options import BRIDGE, PREDEFINED
+from flota.specs.services.ineffective import clean_overlay, mistyped_encryption
+from flota.specs.task_states import is_terminal
 from flota.v1.containers_pb2 import CreateBridgeRequest, RemoveBridgeRequest
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,

@@ -5,11 +5,11 @@ from aiohttp import web
 from flota.docker_api import stack_deploys
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import requests
-from flota.model.stack_records import RECORD, is_record
+from flota.specs.access.ownership import GENERATED, STACK
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
 from flota.specs.docker_api.swarm_filters import FILES
-from flota.specs.ownership import GENERATED, STACK
+from flota.specs.stacks.stack_records import RECORD, is_record
 from flota.v1.control_pb2 import (
     CreateConfigRequest,
     CreateSecretRequest,

@@ -8,14 +8,14 @@ from aiohttp import web
 from flota.docker_api import deploy_progress, rotations, stack_deploys
 from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import original_spec, requests
-from flota.model.networks.network_options import DEFAULT_NETWORK, HOST, NONE
-from flota.model.registry_logins import login_of_header
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api import responses
+from flota.specs.docker_api.docker_json import keep_allow_lists, keep_ours
 from flota.specs.docker_api.filters import select
 from flota.specs.docker_api.swarm_filters import SERVICES
-from flota.specs.docker_json import keep_allow_lists, keep_ours
-from flota.specs.ineffective import clean_service
+from flota.specs.images.registry_logins import login_of_header
+from flota.specs.networks.network_options import DEFAULT_NETWORK, HOST, NONE
+from flota.specs.services.ineffective import clean_service
 from flota.specs.syntax import traefik
 from flota.v1.control_pb2 import (
     CreateServiceRequest,

@@ -22,14 +22,14 @@ from flota.docker_api.translation.standalone import (
     update_of,
 )
 from flota.docker_api.translation.standalone_mounts import lenders
-from flota.model.error_reasons import Reason
-from flota.model.go_json import IMAGE_CONFIG, read_json
-from flota.model.links import parse_link
-from flota.model.networks.network_options import BINDING_OPTION, BRIDGE, HOST, NONE, SHARED
-from flota.model.platforms import normal_architecture
 from flota.rpc.errors import InvalidArgument, NotFound, Unsupported, reason_of
+from flota.specs.containers.links import parse_link
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import select
+from flota.specs.docker_api.go_json import IMAGE_CONFIG, read_json
+from flota.specs.images.platforms import normal_architecture
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.networks.network_options import BINDING_OPTION, BRIDGE, HOST, NONE, SHARED
 from flota.v1.containers_pb2 import (
     ConnectContainerRequest,
     CreateContainerRequest,

@@ -12,9 +12,9 @@ from flota.docker_api import local_containers
 from flota.docker_api.http import Call, Route, answer
 from flota.docker_api.streams import Streaming
 from flota.docker_api.translation import container
-from flota.model.task_states import task_name
 from flota.rpc.errors import NotFound
 from flota.specs.docker_api.values import NEVER, time_of
+from flota.specs.task_states import task_name
 from flota.v1.tasks_pb2 import StatsRequest, TaskStats
 
 _ALIVE = ("running", "paused")

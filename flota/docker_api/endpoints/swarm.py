@@ -8,7 +8,7 @@ from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import PORTS, UINT32
 from flota.specs.docker_api import responses
-from flota.specs.docker_json import keep_ours
+from flota.specs.docker_api.docker_json import keep_ours
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, GetUnlockKeyRequest, UpdateClusterRequest
 from flota.v1.local_pb2 import InitRequest, JoinRequest, LeaveRequest, UnlockRequest
 from flota.v1.types_pb2 import NodeAvailability, Version

@@ -12,8 +12,8 @@ from flota.docker_api.api_versions import NEWEST, OLDEST
 from flota.docker_api.failures import failure_of
 from flota.docker_api.http import Call, Route, answer
 from flota.docker_api.translation import build, container, disk_usage, image, machine, volume
-from flota.model.registry_logins import encoded, registry_host
 from flota.rpc.errors import InvalidArgument
+from flota.specs.images.registry_logins import encoded, registry_host
 from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 from flota.v1.local_pb2 import (
     CheckRegistryAuthRequest,

@@ -4,13 +4,13 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from flota.base.durations import duration_in_words
-from flota.model import ids
-from flota.model.container_labels import container_labels
-from flota.model.networks.network_options import HOST, SHARED
-from flota.model.task_states import is_terminal, task_name
-from flota.specs.container_settings import command_words, entrypoint_words
+from flota.specs import ids
+from flota.specs.containers.container_labels import container_labels
+from flota.specs.containers.container_settings import command_words, entrypoint_words
 from flota.specs.docker_api.responses import endpoint_id, mac_on
 from flota.specs.docker_api.values import word
+from flota.specs.networks.network_options import HOST, SHARED
+from flota.specs.task_states import is_terminal, task_name
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import ContainerHealth, Mount, PortConfig, TaskState

@@ -15,11 +15,11 @@ from flota.docker_api.translation.container import (
     status,
 )
 from flota.docker_api.translation.host_config import config_as_asked, host_config, port_map, with_image
-from flota.model.container_labels import container_labels
-from flota.model.networks.network_options import BRIDGE
-from flota.model.task_states import task_name
+from flota.specs.containers.container_labels import container_labels
+from flota.specs.docker_api.docker_json import to_json
 from flota.specs.docker_api.values import NEVER, time_of
-from flota.specs.docker_json import to_json
+from flota.specs.networks.network_options import BRIDGE
+from flota.specs.task_states import task_name
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import TaskState
 

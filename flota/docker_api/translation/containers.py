@@ -2,7 +2,7 @@
 
 from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import Unsupported
-from flota.specs.docker_json import from_json
+from flota.specs.docker_api.docker_json import from_json
 from flota.v1 import types_pb2 as types
 
 _PRIVILEGES = {

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.model.container_labels import container_labels
-from flota.model.ids import container_id
-from flota.model.stack_records import is_record
-from flota.model.task_states import task_name
+from flota.specs.containers.container_labels import container_labels
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.values import word
+from flota.specs.ids import container_id
+from flota.specs.stacks.stack_records import is_record
+from flota.specs.task_states import task_name
 from flota.v1.containers_pb2 import ContainerEvent
 from flota.v1.control_pb2 import WatchMessage
 from flota.v1.objects_pb2 import Node, Service

@@ -1,4 +1,4 @@
-"""Typed access to the JSON of requests, which flota/model/go_json.py reads.
+"""Typed access to the JSON of requests, which flota/specs/docker_api/go_json.py reads.
 
 Unknown fields are ignored. The error for a wrong type states the field's path, its value and the expected type.
 """
@@ -10,9 +10,9 @@ from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
 
-from flota.model.go_json import ANY_KEY, folded, read_json, shaped
 from flota.rpc.errors import InvalidArgument
-from flota.specs.enum_names import words
+from flota.specs.docker_api.go_json import ANY_KEY, folded, read_json, shaped
+from flota.specs.messages.enum_names import words
 from flota.specs.syntax.units import duration_message
 
 _INT64 = range(-(1 << 63), 1 << 63)

@@ -11,13 +11,13 @@ from typing import Any
 from flota.docker_api.translation.container import Local, network_mode, program
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_options import THROTTLES
-from flota.model.host_lines import DOMAIN
-from flota.model.masked_paths import MASKED, READ_ONLY
-from flota.model.networks.network_options import SHARED
-from flota.model.volumes.volume_labels import ANONYMOUS
+from flota.specs.containers.host_lines import DOMAIN
+from flota.specs.containers.masked_paths import MASKED, READ_ONLY
+from flota.specs.docker_api.docker_json import shown_host_config, to_json
 from flota.specs.docker_api.values import word
-from flota.specs.docker_json import shown_host_config, to_json
+from flota.specs.networks.network_options import SHARED
 from flota.specs.syntax.security_options import written
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec

@@ -1,9 +1,9 @@
 """Converts the HostConfig fields that only standalone containers have to HostOptions. Pure."""
 
 from flota.docker_api.translation.fields import UINT64, Fields
-from flota.model.networks.network_options import SHARED
 from flota.rpc.errors import InvalidArgument
 from flota.specs.errors import BadValue
+from flota.specs.networks.network_options import SHARED
 from flota.specs.syntax.devices import parse_device_rule
 from flota.v1.containers_pb2 import HostOptions, Throttle
 

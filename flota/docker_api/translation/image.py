@@ -5,8 +5,8 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from flota.model.image_references import ImageReference
 from flota.specs.docker_api.values import parse_time
+from flota.specs.images.image_references import ImageReference
 from flota.v1.local_pb2 import Image
 
 type Json = dict[str, Any]

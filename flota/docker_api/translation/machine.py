@@ -6,11 +6,11 @@ import platform
 from collections.abc import Sequence
 
 from flota.base.files import path_checks
-from flota.model import log_drivers
+from flota.specs.docker_api.docker_json import to_json
 from flota.specs.docker_api.responses import cluster as cluster_shape
 from flota.specs.docker_api.shapes import Json
 from flota.specs.docker_api.values import word
-from flota.specs.docker_json import to_json
+from flota.specs.logs import log_drivers
 from flota.v1.local_pb2 import InfoResponse
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.types_pb2 import NodeRole

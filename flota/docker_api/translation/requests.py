@@ -8,8 +8,8 @@ from flota.docker_api.translation.containers import refuse_unsupported
 from flota.docker_api.translation.fields import UINT64, Fields
 from flota.docker_api.translation.unsupported import refuse_of_network
 from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.specs.docker_api.docker_json import from_json
 from flota.specs.docker_api.responses import ELECTION_TICK, HEARTBEAT_TICK
-from flota.specs.docker_json import from_json
 from flota.v1 import specs_pb2 as specs
 from flota.v1 import types_pb2 as types
 

@@ -16,16 +16,16 @@ from flota.docker_api.translation.fields import INT32, Fields
 from flota.docker_api.translation.host_config import asked_after_update, asked_to_remember
 from flota.docker_api.translation.host_options import host_options
 from flota.docker_api.translation.standalone_mounts import Lent, mounts
-from flota.model import log_drivers
-from flota.model.host_lines import DOMAIN
-from flota.model.links import parse_link
-from flota.model.networks.network_options import BRIDGE, SHARED
 from flota.rpc.errors import InvalidArgument, Unsupported
-from flota.specs.container_settings import command_words, entrypoint_words
-from flota.specs.docker_json import read_host_config
+from flota.specs.containers.container_settings import command_words, entrypoint_words
+from flota.specs.containers.host_lines import DOMAIN
+from flota.specs.containers.links import parse_link
+from flota.specs.docker_api.docker_json import read_host_config
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.limits import ALL_OF_NODE
-from flota.specs.log_patterns import pattern_refusal
+from flota.specs.logs import log_drivers
+from flota.specs.logs.log_patterns import pattern_refusal
+from flota.specs.networks.network_options import BRIDGE, SHARED
 from flota.specs.rules.container import check_signal
 from flota.specs.syntax.devices import GPU
 from flota.specs.syntax.hosts import parse_host

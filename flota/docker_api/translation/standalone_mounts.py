@@ -8,10 +8,10 @@ from typing import Any
 
 from flota.docker_api.translation.containers import mount
 from flota.docker_api.translation.fields import Fields
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import InvalidArgument, Unsupported
-from flota.specs.container_settings import volume_paths
+from flota.specs.containers.container_settings import volume_paths
 from flota.specs.syntax.tmpfs_options import DEFAULT_TMPFS_OPTIONS, is_tmpfs_option
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.types_pb2 import Mount
 
 _SHM = "/dev/shm"

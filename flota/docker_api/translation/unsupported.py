@@ -9,9 +9,10 @@ from typing import Any
 
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_options import THROTTLES
-from flota.model.masked_paths import MASKED, READ_ONLY
-from flota.model.networks.mac_addresses import mac_of
-from flota.model.networks.network_options import (
+from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.specs.containers.masked_paths import MASKED, READ_ONLY
+from flota.specs.networks.mac_addresses import mac_of
+from flota.specs.networks.network_options import (
     BINDING_OPTION,
     FALSE,
     IPVLAN,
@@ -21,7 +22,6 @@ from flota.model.networks.network_options import (
     TOGETHER_OPTION,
     TRUE,
 )
-from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.syntax.security_options import security_options
 
 _OF_WINDOWS = ("CpuCount", "CpuPercent", "IOMaximumIOps", "IOMaximumBandwidth")

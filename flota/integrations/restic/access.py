@@ -14,7 +14,7 @@ from typing import Literal
 
 from flota.base import linux_calls
 from flota.integrations.restic.outcome import MAX_REASON, Outcome, Report, outcome_of
-from flota.model.text_files import key_values
+from flota.specs.syntax.text_files import key_values
 from flota.v1.backups_pb2 import BackupRepository
 
 _URL_FORMS = "/DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST[:PORT]/BUCKET[/PREFIX] is needed"

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from flota.specs.patterns import Pattern
+    from flota.specs.syntax.patterns import Pattern
 
 FLAGS = {"true": True, "false": False, "1": True, "0": False}
 
@@ -60,7 +60,7 @@ class FilterValues(ABC):
 
     def _pattern(self, key: str, value: str) -> Pattern:
         if value not in self._patterns:
-            from flota.specs.patterns import Pattern
+            from flota.specs.syntax.patterns import Pattern
 
             try:
                 self._patterns[value] = Pattern(value)

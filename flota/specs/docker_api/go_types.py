@@ -10,7 +10,7 @@ from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from flota.specs.docker_json import FLAG_WORDS, json_paths
+from flota.specs.docker_api.docker_json import FLAG_WORDS, json_paths
 from flota.templates.times import duration, time
 from flota.templates.typed import (
     EMBEDDED,

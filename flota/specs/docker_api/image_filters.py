@@ -1,7 +1,7 @@
 """The filters of images that the command line and the Docker API server share. Pure."""
 
-from flota.model.image_references import ImageReference
 from flota.specs.docker_api.filters import FilterValues, Table
+from flota.specs.images.image_references import ImageReference
 from flota.v1.local_pb2 import Image
 
 

@@ -6,16 +6,16 @@ Fields that Docker lacks are added under names in the same style.
 import base64
 from collections.abc import Iterable, Mapping, Sequence
 
-from flota.model import log_drivers
-from flota.model.ids import container_id
-from flota.model.networks.mac_addresses import mac_of
-from flota.model.networks.network_options import IPVLAN
-from flota.model.task_states import short_name, task_name
+from flota.specs.docker_api.docker_json import to_json
 from flota.specs.docker_api.shapes import Json, head, named, some
 from flota.specs.docker_api.shown_spec import service_spec, task_spec
 from flota.specs.docker_api.values import time_of, word
-from flota.specs.docker_json import to_json
+from flota.specs.ids import container_id
+from flota.specs.logs import log_drivers
+from flota.specs.networks.mac_addresses import mac_of
+from flota.specs.networks.network_options import IPVLAN
 from flota.specs.services.replicas import replicas_of
+from flota.specs.task_states import short_name, task_name
 from flota.v1 import objects_pb2 as objects
 from flota.v1 import types_pb2 as types
 from flota.v1.control_pb2 import ServiceStatus

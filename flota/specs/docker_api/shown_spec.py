@@ -1,10 +1,10 @@
 """The spec of a service, and of its tasks, in the format of Docker's API (moby api/swagger.yaml).
 
-flota.specs.docker_json converts most fields, and this module adds the rest. The inverse conversion is in
+flota.specs.docker_api.docker_json converts most fields, and this module adds the rest. The inverse conversion is in
 flota.docker_api.translation.requests.
 """
 
-from flota.specs.docker_json import Json, to_json
+from flota.specs.docker_api.docker_json import Json, to_json
 from flota.v1 import specs_pb2 as specs
 
 

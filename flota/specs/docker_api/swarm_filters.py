@@ -7,12 +7,12 @@ The command line and the Docker API server both list with these tables. The call
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from flota.model.networks.network_options import PREDEFINED
-from flota.model.task_states import short_name, slot_name, task_name
-from flota.model.volumes.volume_use import is_dangling
 from flota.specs.defaults import mode_of
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import FilterValues, Table
+from flota.specs.networks.network_options import PREDEFINED
+from flota.specs.task_states import short_name, slot_name, task_name
+from flota.specs.volumes.volume_use import is_dangling
 from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.types_pb2 import Volume
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from itertools import batched, groupby, takewhile
 
-from flota.specs.patterns import Pattern
+from flota.specs.syntax.patterns import Pattern
 
 IGNORING = ".dockerignore"
 _SPECIAL = re.compile(r"[*?\[\]\\]")

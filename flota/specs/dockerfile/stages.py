@@ -3,10 +3,10 @@
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 
-from flota.model.image_references import ImageReference
 from flota.specs.dockerfile import words
 from flota.specs.dockerfile.mounts import origin_of
 from flota.specs.dockerfile.parser import Dockerfile, Instruction, Stage
+from flota.specs.images.image_references import ImageReference
 
 SCRATCH = "scratch"
 # The prefix of a build context that is an image.

@@ -1,1 +1,1 @@
-"""Rules for subnets and tunnels that managers and clients share."""
+"""Addresses, ports, subnets, tunnels and the options of networks. Pure."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.objects_pb2 import FirewallExemptions
 from flota.v1.specs_pb2 import ServiceSpec
 

@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from flota.model.command_lines import shell_words
-from flota.model.networks.node_ports import TCP
-from flota.model.networks.port_ranges import PortList, PortRange, port_ranges
-from flota.specs.enum_names import word
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.enum_names import word
+from flota.specs.networks.node_ports import TCP
 from flota.specs.networks.port_conflicts import short_list
-from flota.specs.node_names import node_name
+from flota.specs.networks.port_ranges import PortList, PortRange, port_ranges
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import BypassedPorts, Node
 from flota.v1.types_pb2 import NodeState, PortConfig
 

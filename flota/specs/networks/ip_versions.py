@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeRole

@@ -1,6 +1,6 @@
 """Detects containers that can change their own packet filtering, which makes data path probes unreliable. Pure."""
 
-from flota.model.networks.network_policy import has_net_admin
+from flota.specs.networks.network_policy import has_net_admin
 from flota.v1.specs_pb2 import ContainerSpec
 
 

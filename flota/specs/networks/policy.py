@@ -3,11 +3,11 @@
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import ip_address, ip_network
 
-from flota.model.networks.network_policy import FORM, has_net_admin, parse_entry
-from flota.model.networks.node_addresses import node_address
-from flota.model.networks.port_ranges import first_ports
+from flota.specs.access.ownership import STACK
 from flota.specs.errors import SpecError
-from flota.specs.ownership import STACK
+from flota.specs.networks.network_policy import FORM, has_net_admin, parse_entry
+from flota.specs.networks.node_addresses import node_address
+from flota.specs.networks.port_ranges import first_ports
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState, PortConfig

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from flota.model.networks.node_ports import DNS_PORT, is_loopback, kept_addresses
-from flota.specs.enum_names import word
-from flota.specs.node_names import node_name
+from flota.specs.messages.enum_names import word
+from flota.specs.networks.node_ports import DNS_PORT, is_loopback, kept_addresses
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Node, NodeListener, Service
 from flota.v1.types_pb2 import NodeState, PortConfig
 

@@ -6,8 +6,8 @@ over IPv6. If the nodes' data path uses IPv6, the network is therefore made an e
 
 from collections.abc import Collection
 
-from flota.model.networks.network_options import ENCRYPTED_OPTION, is_in_lan
-from flota.model.networks.node_reach import data_path_of, has_tunnels, is_plain
+from flota.specs.networks.network_options import ENCRYPTED_OPTION, is_in_lan
+from flota.specs.networks.node_reach import data_path_of, has_tunnels, is_plain
 from flota.v1.objects_pb2 import Cluster, Network, Node
 
 # The smallest MTUs at which VXLAN over IPv6 carries 1280 bytes: directly, and through the tunnels between nodes.

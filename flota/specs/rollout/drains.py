@@ -3,8 +3,7 @@
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from flota.model.command_lines import shell_words
-from flota.model.task_states import is_terminal, is_wanted
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
@@ -18,6 +17,7 @@ from flota.specs.rollout.monitoring import is_crash_looping
 from flota.specs.rollout.slots import name_of, state_word
 from flota.specs.services.service_tasks import reason
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_terminal, is_wanted
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import TaskState
 

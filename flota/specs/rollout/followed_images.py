@@ -2,7 +2,7 @@
 
 from collections.abc import MutableSequence
 
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 

@@ -7,8 +7,8 @@ Nomad's scheduler/reconciler/filters.go. docs/reference/lifecycle.md has the sta
 from collections.abc import Callable
 from enum import Enum, auto
 
-from flota.model import task_states
-from flota.model.task_states import is_presumed_lost, is_terminal
+from flota.specs import task_states
+from flota.specs.task_states import is_presumed_lost, is_terminal
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import NodeState, TaskState
 

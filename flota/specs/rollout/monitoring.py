@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.model.task_states import is_terminal
 from flota.specs.rollout.lifecycle import Phase, classify, ended_by_itself, is_started_and_healthy
 from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Task
 
 # A slot is in a crash loop after this many exits, if each run between them was under _LONG_RUN seconds.

@@ -7,11 +7,11 @@ that does not may hang, wait for a lock, or need no port. Only the user can tell
 
 from collections.abc import Collection, Iterable
 
-from flota.model.command_lines import shell_words
-from flota.model.networks.listening_ports import EPHEMERAL_PORTS, UDP, exposed_ports, ports_in_words, reported_ports
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.status_phrases import causes_of
+from flota.specs.networks.listening_ports import EPHEMERAL_PORTS, UDP, exposed_ports, ports_in_words, reported_ports
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports
-from flota.specs.status_phrases import causes_of
 from flota.specs.syntax.wait_for_ports import ports_text
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from flota.model.networks.listening_ports import exposed_ports, ports_in_words, reported_ports, retargeted
-from flota.model.networks.target_ports import target_ports_of
+from flota.specs.networks.listening_ports import exposed_ports, ports_in_words, reported_ports, retargeted
+from flota.specs.networks.target_ports import target_ports_of
 from flota.specs.services.service_tasks import is_another, place_of
 from flota.specs.sort_keys import slot_order
 from flota.specs.syntax.wait_for_ports import declared_ports, ports_text

@@ -6,8 +6,8 @@ one, so a version that never opens them cannot make that normal. A passive slot 
 
 from collections.abc import Collection, Iterable
 
-from flota.model.networks.listening_ports import exposed_ports, has_open_target, reported_ports
 from flota.specs.defaults import MONITOR_SECONDS
+from flota.specs.networks.listening_ports import exposed_ports, has_open_target, reported_ports
 from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_healthy, runs_or_will_run
 from flota.specs.rollout.monitoring import ran_for, seconds_of
 from flota.specs.rollout.updates import is_open

@@ -9,14 +9,14 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from flota.model.routes.certified_hosts import is_internal, is_ordered
-from flota.model.routes.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
-from flota.model.stack_names import covers, reach_of
+from flota.specs.access.ownership import SHARED, STACK
+from flota.specs.access.sharing import is_shared, shared_with
 from flota.specs.errors import BadValue, SpecError
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.routing.certified_hosts import is_internal, is_ordered
 from flota.specs.routing.definitions import read_file
-from flota.specs.sharing import is_shared, shared_with
+from flota.specs.routing.reverse_proxy import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.specs.sort_keys import creation_order
+from flota.specs.stacks.stack_names import covers, reach_of
 from flota.specs.syntax.traefik import Sections, is_enabled, is_traefik, sections, takes_labels, traefik_labels
 from flota.specs.versions import (
     in_effect,

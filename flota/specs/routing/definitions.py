@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from flota.model.text_files import decoded
 from flota.specs.errors import SpecError
+from flota.specs.syntax.text_files import decoded
 from flota.specs.syntax.traefik import Sections
 
 # The maximum file size, kept small because managers parse the file on the event loop that carries heartbeats.

@@ -8,10 +8,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import parse_qs
 
-from flota.model.routes.reverse_proxy import BY_SERVER_NAME
-from flota.model.routes.route_order import normal_path, rank, router_order, tls_of_hosts
-from flota.model.routes.route_patterns import replacement_parts, translate
-from flota.specs.patterns import Pattern
+from flota.specs.routing.reverse_proxy import BY_SERVER_NAME
+from flota.specs.routing.route_order import normal_path, rank, router_order, tls_of_hosts
+from flota.specs.routing.route_patterns import replacement_parts, translate
+from flota.specs.syntax.patterns import Pattern
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition
 
 

@@ -9,11 +9,11 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from flota.model.routes.reverse_proxy import MAX_FORWARDED
-from flota.model.routes.route_order import normal_escapes
-from flota.model.routes.route_patterns import LONGEST, literal, replacement_parts, translate
 from flota.specs.errors import BadValue
 from flota.specs.routing.definitions import SEPARATOR
+from flota.specs.routing.reverse_proxy import MAX_FORWARDED
+from flota.specs.routing.route_order import normal_escapes
+from flota.specs.routing.route_patterns import LONGEST, literal, replacement_parts, translate
 from flota.specs.rules import routes as rules
 from flota.specs.syntax.traefik import is_true, split_list
 from flota.specs.syntax.units import parse_duration

@@ -9,7 +9,11 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
-from flota.model.routes.reverse_proxy import (
+from flota.specs.errors import BadValue
+from flota.specs.routing.catalog import Catalog, Scope, Source
+from flota.specs.routing.matching import Request, has_regex, route_for
+from flota.specs.routing.middlewares import ErrorPages, Options, error_pages, steps_of
+from flota.specs.routing.reverse_proxy import (
     BY_SERVER_NAME,
     MAX_HEADER_BYTES,
     MIDDLEWARES,
@@ -17,11 +21,7 @@ from flota.model.routes.reverse_proxy import (
     USUAL_PORT,
     title_of,
 )
-from flota.model.routes.route_order import GUARDS, is_guarded, normal_path, own_steps
-from flota.specs.errors import BadValue
-from flota.specs.routing.catalog import Catalog, Scope, Source
-from flota.specs.routing.matching import Request, has_regex, route_for
-from flota.specs.routing.middlewares import ErrorPages, Options, error_pages, steps_of
+from flota.specs.routing.route_order import GUARDS, is_guarded, normal_path, own_steps
 from flota.specs.rules.routes import header_bytes
 from flota.specs.syntax.traefik import is_true, left_to, routes_of_labels
 from flota.v1.objects_pb2 import Service

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from ipaddress import ip_interface
 
 from flota.specs import constraints
-from flota.specs.dashboard import check_dashboard
-from flota.specs.enum_names import check_word
+from flota.specs.access.dashboard import check_dashboard
 from flota.specs.errors import SpecError, check_each, within
+from flota.specs.messages.enum_names import check_word
 from flota.specs.rules.images import check_insecure_registry, check_mirror, check_registry
 from flota.specs.rules.names import check_annotations, check_duration, check_lost_after
 from flota.specs.rules.routes import HOST, MAX_HOST, check_networks
@@ -127,7 +127,7 @@ def _check_acme(acme: AcmeConfig) -> None:
 
 def _check_reboot_window(window: RebootWindow) -> None:
     # Imported lazily: most commands need neither cronsim nor the time zones.
-    from flota.specs.cron import check_cron
+    from flota.specs.services.cron import check_cron
 
     if not window.cron:
         raise SpecError("cron", "--reboot-for needs a --reboot-window, such as '0 3 * * 0'")

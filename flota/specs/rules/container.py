@@ -9,10 +9,10 @@ import signal
 from collections.abc import Iterable
 from functools import partial
 
-from flota.model.host_lines import HOST_GATEWAY
-from flota.specs.enum_names import check_word
+from flota.specs.containers.host_lines import HOST_GATEWAY
 from flota.specs.errors import BadValue, SpecError, check_each, within
 from flota.specs.limits import MAX_SIGNAL, ULIMITS
+from flota.specs.messages.enum_names import check_word
 from flota.specs.rules.images import check_image
 from flota.specs.rules.mounts import check_mounts
 from flota.specs.rules.names import check_duration, check_labels, check_unique, is_address

@@ -4,8 +4,8 @@ import posixpath
 import re
 from urllib.parse import urlsplit
 
+from flota.specs.access.passwords import MASK
 from flota.specs.errors import SpecError
-from flota.specs.passwords import MASK
 from flota.specs.rules.names import check_duration
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.following_pb2 import FollowSpec

@@ -6,9 +6,9 @@ from contextlib import suppress
 from ipaddress import ip_network
 from urllib.parse import urlsplit
 
-from flota.model.image_references import ImageReference
-from flota.model.registry_logins import registry_host
 from flota.specs.errors import SpecError
+from flota.specs.images.image_references import ImageReference
+from flota.specs.images.registry_logins import registry_host
 
 _HOST = r"(?:[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252})|\[[0-9A-Fa-f:]{2,39}\])(?::[0-9]{1,5})?"
 _MIRROR = re.compile(rf"https?://{_HOST}(?:/[A-Za-z0-9._~/-]{{0,255}})?")

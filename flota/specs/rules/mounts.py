@@ -7,8 +7,8 @@ import posixpath
 import re
 from collections.abc import Iterable, Mapping
 
-from flota.specs.enum_names import check_word
 from flota.specs.errors import NotSupported, SpecError, within
+from flota.specs.messages.enum_names import check_word
 from flota.specs.rules.images import check_image
 from flota.specs.rules.templates import check_template
 from flota.specs.syntax.tmpfs_options import is_tmpfs_option

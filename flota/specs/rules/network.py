@@ -4,7 +4,8 @@ import ipaddress
 import re
 from collections.abc import Collection, Mapping
 
-from flota.model.networks.network_options import (
+from flota.specs.errors import NotSupported, Path, SpecError, check_each, within
+from flota.specs.networks.network_options import (
     ENCRYPTED_OPTION,
     FALSE,
     IPVLAN,
@@ -21,7 +22,6 @@ from flota.model.networks.network_options import (
     TRUE,
     is_in_lan,
 )
-from flota.specs.errors import NotSupported, Path, SpecError, check_each, within
 from flota.specs.rules.names import check_annotations, check_network_name
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig

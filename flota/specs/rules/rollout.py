@@ -2,13 +2,13 @@
 
 import math
 
-from flota.model.image_references import ImageReference
-from flota.model.networks.network_options import keeps_address
-from flota.model.routes.reverse_proxy import BY_SERVER_NAME
 from flota.specs.defaults import mode_of
-from flota.specs.enum_names import check_word
 from flota.specs.errors import SpecError
+from flota.specs.images.image_references import ImageReference
 from flota.specs.limits import MAX_TASKS
+from flota.specs.messages.enum_names import check_word
+from flota.specs.networks.network_options import keeps_address
+from flota.specs.routing.reverse_proxy import BY_SERVER_NAME
 from flota.specs.rules.names import check_duration
 from flota.specs.services.replicas import cpu_base
 from flota.specs.syntax.rollout import percent_text, steps_text

@@ -5,10 +5,10 @@ import re
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from urllib.parse import urlsplit
 
-from flota.model.routes.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, is_user, place_of
-from flota.model.routes.route_order import normal_path
-from flota.model.routes.route_patterns import LONGEST, BadPattern, translate
 from flota.specs.errors import SpecError, check_each
+from flota.specs.routing.reverse_proxy import BY_SERVER_NAME, MAX_HEADER_BYTES, is_user, place_of
+from flota.specs.routing.route_order import normal_path
+from flota.specs.routing.route_patterns import LONGEST, BadPattern, translate
 from flota.specs.rules.names import check_duration
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec

@@ -1,10 +1,10 @@
 """Rules for a service's schedule, and for swarm-cronjob's labels."""
 
-from flota.specs import schedules
-from flota.specs.enum_names import check_word
 from flota.specs.errors import BadValue, SpecError, within
 from flota.specs.limits import MAX_TASKS
+from flota.specs.messages.enum_names import check_word
 from flota.specs.rules.names import check_duration
+from flota.specs.services import schedules
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.schedules_pb2 import Schedule
 from flota.v1.specs_pb2 import ServiceSpec
@@ -21,7 +21,7 @@ def check_schedule(spec: ServiceSpec) -> None:
 
 def _check_own(spec: ServiceSpec) -> None:
     # Imported lazily: most commands need neither cronsim nor the time zones.
-    from flota.specs.cron import check_cron
+    from flota.specs.services.cron import check_cron
 
     schedule = spec.schedule
     if not schedule.cron:
@@ -38,7 +38,7 @@ def _check_own(spec: ServiceSpec) -> None:
 
 
 def _check_labels(spec: ServiceSpec) -> None:
-    from flota.specs.cron import parse_cron
+    from flota.specs.services.cron import parse_cron
 
     labels = spec.annotations.labels
 

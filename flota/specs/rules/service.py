@@ -9,13 +9,13 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from flota.model.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
-from flota.model.networks.port_ranges import PortRange, has_repeated_port, port_ranges
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.enum_names import check_word, word
 from flota.specs.errors import BadValue, NotSupported, SpecError, within
 from flota.specs.limits import MAX_TASKS
+from flota.specs.messages.enum_names import check_word, word
+from flota.specs.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.specs.networks.policy import MAX_ENTRIES, check_allow_from
+from flota.specs.networks.port_ranges import PortRange, has_repeated_port, port_ranges
 from flota.specs.rules.hooks import check_hooks
 from flota.specs.rules.names import (
     check_annotations,

@@ -7,12 +7,12 @@ import ipaddress
 import re
 from collections.abc import Iterable
 
-from flota.model import log_drivers
-from flota.model.networks.network_options import FALSE, STABLE_ADDRESS_OPTION, TRUE
 from flota.specs import constraints
-from flota.specs.enum_names import check_word
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.limits import ALL_OF_NODE, MIN_MEMORY_BYTES, MIN_NANO_CPUS
+from flota.specs.logs import log_drivers
+from flota.specs.messages.enum_names import check_word
+from flota.specs.networks.network_options import FALSE, STABLE_ADDRESS_OPTION, TRUE
 from flota.specs.rules.container import check_container
 from flota.specs.rules.names import check_duration
 from flota.v1.specs_pb2 import TaskSpec

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Mapping
 
-from flota.model.error_texts import shortened
 from flota.specs.errors import Path, SpecError
+from flota.specs.messages.error_texts import shortened
 
 # The fields that workers provide to templates. True marks a map with arbitrary keys.
 FIELDS: Mapping[str, Mapping[str, object]] = {

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
-from flota.model.task_states import is_release, is_terminal, is_wanted
 from flota.specs.incremental import Steps, at_once, select
+from flota.specs.messages.wording import readable
 from flota.specs.rollout import status, updates
 from flota.specs.rollout.lifecycle import awaits_ports, is_unschedulable
 from flota.specs.rollout.port_hints import port_hint
@@ -30,7 +30,7 @@ from flota.specs.services.task_warnings import (
     about_placement,
     was_killed,
 )
-from flota.specs.wording import readable
+from flota.specs.task_states import is_release, is_terminal, is_wanted
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.types_pb2 import RolloutCause, TaskState

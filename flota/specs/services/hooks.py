@@ -5,8 +5,8 @@ with a replica. A service with a single task and a volume therefore runs the ste
 has stopped.
 """
 
-from flota.model.task_states import is_canary, is_release, is_replica
 from flota.specs.services.replicas import max_replicas
+from flota.specs.task_states import is_canary, is_release, is_replica
 from flota.specs.volumes.writers import is_on_server, lasting_volumes
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import Hook, ServiceSpec

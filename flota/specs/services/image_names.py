@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from flota.model.image_references import ImageReference
+from flota.specs.images.image_references import ImageReference
 from flota.specs.services.task_images import images_of
 from flota.v1.specs_pb2 import ServiceSpec
 

@@ -1,6 +1,6 @@
 """Determines from a spec whether a service's tasks are members of a quorum. Pure. See docs/reference/quorums.md."""
 
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.volumes.writers import has_storage_per_slot
 from flota.v1.specs_pb2 import ServiceSpec

@@ -5,10 +5,10 @@ Decides whether a task is outdated, and which slots have a terminated task that 
 
 from collections.abc import Collection
 
-from flota.model.task_states import is_replica
 from flota.specs.constraints import placement_selects
 from flota.specs.rollout.lifecycle import is_desired_to_run
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_replica
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import ConfigChange, ConfigReference, RestartPolicy, TaskState

@@ -8,11 +8,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from flota.model import features
-from flota.model.task_states import is_replica
+from flota.specs import features
 from flota.specs.services.service_tasks import place_of
 from flota.specs.services.task_templates import FindFile, example_task, expand, has_former_slice, templates_of
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_replica
 from flota.templates import Template, TemplateError
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreSnapshot

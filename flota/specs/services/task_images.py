@@ -3,9 +3,9 @@
 import copy
 from collections.abc import Iterable
 
-from flota.model.image_references import ImageReference
-from flota.model.platforms import architecture_of
 from flota.specs.constraints import node_fits, placement_selects
+from flota.specs.images.image_references import ImageReference
+from flota.specs.images.platforms import architecture_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ImageVariant, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Mount

@@ -8,7 +8,7 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Any
 
-from flota.model.task_states import is_maintenance, kind_of_slot, task_name, template_slot
+from flota.specs.task_states import is_maintenance, kind_of_slot, task_name, template_slot
 from flota.templates import Budget, OverBudget, Row, Strings, Template, TemplateError
 from flota.v1.objects_pb2 import Config, Node, Secret, Service, Task, TemplateLimits
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec

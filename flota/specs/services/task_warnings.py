@@ -3,14 +3,14 @@
 import signal
 from collections.abc import Iterable, Iterator, Sequence
 
-from flota.model.routes.route_order import backend_port
+from flota.specs.messages.status_phrases import causes_of
+from flota.specs.messages.wording import PLACEMENT_HINT
 from flota.specs.rollout import status
 from flota.specs.rollout.lifecycle import Phase, classify, lacks_listed_port
 from flota.specs.rollout.port_hints import port_hint
 from flota.specs.rollout.slots import Nodes, Slot, name_of
-from flota.specs.status_phrases import causes_of
+from flota.specs.routing.route_order import backend_port
 from flota.specs.syntax.units import NANO, format_size
-from flota.specs.wording import PLACEMENT_HINT
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import PortConfig, TaskState
 

@@ -12,8 +12,8 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.duration_pb2 import Duration
 
 from flota.specs.defaults import PARALLELISM
-from flota.specs.enum_names import words_of
 from flota.specs.errors import BadValue, did_you_mean
+from flota.specs.messages.enum_names import words_of
 from flota.specs.services.health_checks import parse_http_target
 from flota.specs.settings.row import Setting
 from flota.specs.syntax import rollout, units

@@ -1,6 +1,6 @@
 """Parses extra hosts: `db:10.0.0.5`, `db=[fd00::5]`, `node:host-gateway`. Pure."""
 
-from flota.model.host_lines import HOST_GATEWAY
+from flota.specs.containers.host_lines import HOST_GATEWAY
 from flota.specs.errors import BadValue
 from flota.specs.rules.names import is_address
 

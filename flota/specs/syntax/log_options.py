@@ -3,8 +3,8 @@
 from collections.abc import MutableMapping
 from contextlib import suppress
 
-from flota.model import log_drivers
 from flota.specs.errors import BadValue
+from flota.specs.logs import log_drivers
 from flota.specs.syntax.units import parse_size
 
 

@@ -4,8 +4,8 @@ import re
 from collections.abc import Callable
 from posixpath import isabs, normpath
 
-from flota.specs.enum_names import word, words
 from flota.specs.errors import BadValue, SpecError, did_you_mean
+from flota.specs.messages.enum_names import word, words
 from flota.specs.rules.mounts import ABSOLUTE_SOURCE, ABSOLUTE_TARGET, check_form
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.row import Setting

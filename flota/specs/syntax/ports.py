@@ -4,8 +4,8 @@
 import ipaddress
 from collections.abc import Sequence
 
-from flota.specs.enum_names import read_word
 from flota.specs.errors import BadValue, did_you_mean
+from flota.specs.messages.enum_names import read_word
 from flota.specs.syntax.pairs import read_pairs
 from flota.v1.types_pb2 import PortConfig
 

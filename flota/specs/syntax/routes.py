@@ -3,8 +3,8 @@
 import csv
 import io
 
-from flota.model.routes.reverse_proxy import AUTH_ONLY, LATCH, allowed_of, place_of
 from flota.specs.errors import BadValue, did_you_mean
+from flota.specs.routing.reverse_proxy import AUTH_ONLY, LATCH, allowed_of, place_of
 from flota.specs.syntax.pairs import split_fields
 from flota.specs.syntax.ports import port_number
 from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration, parse_size

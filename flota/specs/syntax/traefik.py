@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain
 
-from flota.model.routes.reverse_proxy import BY_SERVER_NAME, LATCH, PORTS, place_of
+from flota.specs.access.ownership import STACK
 from flota.specs.errors import BadValue, SpecError
-from flota.specs.ownership import STACK
+from flota.specs.routing.reverse_proxy import BY_SERVER_NAME, LATCH, PORTS, place_of
 from flota.specs.rules.routes import MAX_CONDITIONS, check_condition, check_route, is_host, is_path, route_key
 from flota.specs.syntax.ports import port_number
 from flota.specs.syntax.traefik_rules import Alternative, Unknown, parse_rule

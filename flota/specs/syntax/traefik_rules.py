@@ -9,9 +9,9 @@ import re
 from collections import deque
 from typing import NamedTuple
 
-from flota.model.routes.route_order import normal_escapes
-from flota.model.routes.route_patterns import literal
 from flota.specs.errors import BadValue
+from flota.specs.routing.route_order import normal_escapes
+from flota.specs.routing.route_patterns import literal
 from flota.v1.routes_pb2 import RouteCondition
 
 MAX_ALTERNATIVES = 100

@@ -34,13 +34,13 @@ def declared_ports(text: str) -> set[int] | None:
 def ports_text(ports: Collection[int]) -> str:
     """Return the value that declares these ports."""
     # Imported here, because `--help` loads this module, and needs no messages of the store.
-    from flota.model.networks.listening_ports import port_name
+    from flota.specs.networks.listening_ports import port_name
 
     return ",".join(map(port_name, sorted(ports))) or NONE
 
 
 def _port(entry: str, text: str) -> int:
-    from flota.model.networks.listening_ports import UDP
+    from flota.specs.networks.listening_ports import UDP
 
     number, slash, protocol = entry.partition("/")
     if not number.isdigit() or len(number) > 9 or (slash and protocol not in ("tcp", "udp")):

@@ -1,1 +1,1 @@
-"""Rules and syntax for volumes: writers, copies and backups."""
+"""Rules and syntax for volumes: labels, writers, moves, copies and backups. Pure."""

@@ -51,7 +51,7 @@ def check_plan(plan: BackupPlan) -> None:
     for key, schedule in (("schedule", plan.schedule), ("verify", plan.verify)):
         if schedule:
             # Imported lazily: workers import this module, but need no time zones.
-            from flota.specs.cron import check_cron
+            from flota.specs.services.cron import check_cron
 
             check_cron(schedule, plan.time_zone, key)
     if not plan.schedule:

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from flota.specs.status_phrases import NO_ROOM
+from flota.specs.messages.status_phrases import NO_ROOM
 from flota.specs.syntax.units import format_size
 
 

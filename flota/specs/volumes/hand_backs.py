@@ -5,7 +5,7 @@ The leader enforces it. flota's client asks too, so that it refuses before its u
 
 from collections.abc import Iterable
 
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeRole, NodeState
 

@@ -9,7 +9,7 @@ See docs/reference/image-volumes.md.
 from collections.abc import Iterable
 from pathlib import PurePosixPath
 
-from flota.specs.container_settings import absolute_path
+from flota.specs.containers.container_settings import absolute_path
 from flota.specs.volumes.writers import is_written_storage, lasting_volumes
 from flota.v1.types_pb2 import ContainerStatus, Mount
 

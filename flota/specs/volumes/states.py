@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Protocol
 
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.specs.volumes.history import are_related, contains, head
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.types_pb2 import VolumeHistory
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 

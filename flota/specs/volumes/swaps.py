@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from posixpath import normpath
 
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Task

@@ -7,8 +7,8 @@ from flota.manager.controllers.acme.plan import route_hosts
 from flota.manager.controllers.acme.records import is_managed, routing_services
 from flota.manager.store import Store
 from flota.manager.store.versions import secrets_for
-from flota.model.routes.reverse_proxy import CERTIFICATE
 from flota.rpc.auth.site_certificates import ByHost, summary, wildcard_of
+from flota.specs.routing.reverse_proxy import CERTIFICATE
 from flota.specs.sort_keys import creation_order
 
 

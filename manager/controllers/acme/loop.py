@@ -27,11 +27,11 @@ from flota.manager.operations import Operations
 from flota.manager.store import Transaction, WatchClosed
 from flota.manager.store.references import INDEX, SECRET
 from flota.manager.store.versions import secrets_for
-from flota.model.routes.certified_hosts import is_internal, is_ordered
-from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.site_certificates import ByHost, is_valid
 from flota.rpc.errors import InvalidArgument
+from flota.specs.routing.certified_hosts import is_internal, is_ordered
+from flota.specs.routing.reverse_proxy import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 
-from flota.model.networks.floating_addresses import LEASE, MARGIN
+from flota.specs.networks.floating_addresses import LEASE, MARGIN
 from flota.v1.objects_pb2 import FloatingAddress
 
 type Key = tuple[str, int]

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterable
 from enum import Enum, auto
 
 from flota.base.backoff import doubled
-from flota.manager.clock import timestamp
-from flota.model.image_references import ImageReference
+from flota.manager.clocks.clock import timestamp
+from flota.specs.images.image_references import ImageReference
 from flota.specs.services.hooks import has_release_task
-from flota.specs.stack_releases import is_active, yields_to_commit
+from flota.specs.stacks.stack_releases import is_active, yields_to_commit
 from flota.stacks.plan import DeployPlan
 from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import FollowSpec, FollowStatus

@@ -6,15 +6,15 @@ from collections.abc import Callable, Iterable, Iterator
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import REGISTRY, Collector
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.git_sync import decisions
 from flota.manager.controllers.git_sync.repository import Repositories
 from flota.manager.controllers.git_sync.syncer import StackSyncer
 from flota.manager.controllers.stacks import lock
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.operations import Operations
 from flota.manager.store import Event
-from flota.specs.git_sync import state_of
+from flota.specs.stacks.git_sync import state_of
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.store_pb2 import StoreAction

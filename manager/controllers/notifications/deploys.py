@@ -6,10 +6,10 @@ A notifier stores which recent deploys it has announced, so a new leader neither
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.store import Store
-from flota.specs.notifications import DEPLOYED
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.notifications import DEPLOYED
 from flota.specs.rollout import updates
 from flota.stacks.records import CONVERGED, unpack
 from flota.v1.notifications_pb2 import Notice, Notifier

@@ -14,7 +14,7 @@ from apprise.plugins.jira import JIRA_API_LOOKUP
 from apprise.plugins.opsgenie import OPSGENIE_API_LOOKUP
 
 from flota.manager.controllers.notifications.limits import fitted
-from flota.specs.notifications import PAGERS
+from flota.specs.messages.notifications import PAGERS
 
 # Services with Opsgenie's Alert API, and their endpoints by region.
 _ALERT_APIS: dict[str, dict[str, str]] = {"opsgenie": OPSGENIE_API_LOOKUP, "jira": JIRA_API_LOOKUP}

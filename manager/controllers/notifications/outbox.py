@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from flota.base.backoff import doubled
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.controllers.notifications.shortening import footer, shortened
-from flota.specs.notifications import is_heartbeat, is_pager, topics_text
-from flota.specs.wording import readable
+from flota.specs.messages.notifications import is_heartbeat, is_pager, topics_text
+from flota.specs.messages.wording import readable
 from flota.v1.notifications_pb2 import Alert, Notice, Notifier
 
 # Seconds that a notice waits for others with the same cause.

@@ -10,19 +10,19 @@ from typing import Protocol
 import structlog
 
 from flota.manager.access import audit
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.controllers.reboots import queue, steps
 from flota.manager.controllers.reboots.steps import Action, Situation, Step
 from flota.manager.findings.reboots.checks import Facts
 from flota.manager.findings.reboots.plan import plan_reboot
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.orchestrator.moves.rebalance.after_reboot import has_tasks_to_return
 from flota.manager.store import Event, Store, Transaction
-from flota.model.ids import new_id
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
-from flota.specs.node_names import node_name
-from flota.specs.reboots import DEFAULT_TIMEOUT, in_order, phase_word
+from flota.specs.ids import new_id
+from flota.specs.nodes.node_names import node_name
+from flota.specs.nodes.reboots import DEFAULT_TIMEOUT, in_order, phase_word
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, RebootRequest, RebootResponse
 

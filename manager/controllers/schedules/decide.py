@@ -8,14 +8,14 @@ import copy
 import math
 from dataclasses import dataclass
 
-from flota.manager.availability import LEADER_FOUND_WITHIN
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.schedules.outcome import outcome_of
-from flota.manager.operations import runs
+from flota.manager.operations.services import runs
+from flota.manager.reports.availability import LEADER_FOUND_WITHIN
 from flota.manager.store import ReadTables
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.rules.schedules import check_schedule
-from flota.specs.schedules import CATCH_UP_SECONDS, all_runs, asks_for_runs, run_name, schedule_of
+from flota.specs.services.schedules import CATCH_UP_SECONDS, all_runs, asks_for_runs, run_name, schedule_of
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.objects_pb2 import ScheduleStatus, Service

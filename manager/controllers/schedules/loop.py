@@ -11,16 +11,17 @@ import structlog
 from flota.base import conditions
 from flota.base.conditions import RETRY_TTL, Code
 from flota.manager.access.owners import caller_of
-from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.controllers.schedules.decide import Decision, decide
-from flota.manager.operations import Operation, Operations, runs
+from flota.manager.loops.watch_loop import RETRY_DELAY, WatchLoop
+from flota.manager.operations import Operation, Operations
+from flota.manager.operations.services import runs
 from flota.manager.orchestrator.model.tasks import is_news_for_tasks
+from flota.manager.reports.availability import LEADER_FOUND_WITHIN
 from flota.manager.store import Event, StoreError, Transaction
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import FlotaError
-from flota.specs.schedules import is_enabled_by_labels, is_swarm_cronjob
+from flota.specs.services.schedules import is_enabled_by_labels, is_swarm_cronjob
 from flota.specs.services.service_tasks import is_scheduled
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.users_pb2 import Owner

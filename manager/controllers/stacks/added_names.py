@@ -6,12 +6,12 @@ from collections.abc import Mapping
 
 from flota.manager.access.permissions import stack_of
 from flota.manager.access.traffic_rights import TASK_NAMES, dns_names
-from flota.manager.operations.name_claims import added_names, needs_admin
+from flota.manager.operations.admission.name_claims import added_names, needs_admin
 from flota.manager.store import Store
-from flota.model.networks.network_options import CEDED_CLAIM
 from flota.rpc.auth.callers import Caller
+from flota.specs.access.ownership import ADDED_NAMES
 from flota.specs.findings import Finding
-from flota.specs.ownership import ADDED_NAMES
+from flota.specs.networks.network_options import CEDED_CLAIM
 from flota.stacks.model import Stack
 from flota.stacks.translation.names import WITHHELD_NAMES
 from flota.v1.objects_pb2 import Network, Service

@@ -25,8 +25,9 @@ from flota.manager.controllers.stacks.writes import add_proofs
 from flota.manager.findings.change import changes_in
 from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import stack_volumes
-from flota.manager.operations import Operation, git_sync
+from flota.manager.operations import Operation
 from flota.manager.operations.operation import commit
+from flota.manager.operations.swarm import git_sync
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import (
@@ -38,7 +39,7 @@ from flota.rpc.errors import (
     Unavailable,
 )
 from flota.specs.findings import Finding
-from flota.specs.stack_releases import yields_to_commit
+from flota.specs.stacks.stack_releases import yields_to_commit
 from flota.stacks import records
 from flota.stacks.changes import add_findings, add_fingerprints, deploy_changes, removal_changes, service_names
 from flota.stacks.difference import Baseline, differing_fields

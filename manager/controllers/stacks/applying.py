@@ -5,8 +5,8 @@ from flota.manager.controllers.stacks.running_jobs import interrupted_by
 from flota.manager.controllers.stacks.supplied_inputs import limit_supplied_images
 from flota.manager.controllers.stacks.writes import remove, write
 from flota.manager.operations import Operation
-from flota.manager.operations.signatures import Unproven
-from flota.manager.operations.update_controls import move_barrier
+from flota.manager.operations.images.signatures import Unproven
+from flota.manager.operations.services.update_controls import move_barrier
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.rollout.updates import update_mark

@@ -4,10 +4,10 @@ import json
 from dataclasses import replace
 
 from flota.manager.access.redaction import confidential_options, would_reveal
-from flota.manager.operations.registry_logins import stack_login
+from flota.manager.operations.images.registry_logins import stack_login
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
-from flota.specs import passwords
+from flota.specs.access import passwords
 from flota.stacks.hidden_values import restore_values
 from flota.stacks.key_changes import Change
 from flota.stacks.model import Stack, StackState

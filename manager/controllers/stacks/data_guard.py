@@ -2,7 +2,7 @@
 
 import asyncio
 
-from flota.manager.operations.image_volumes import FilesAtRisk, check_may_prune, check_may_scale
+from flota.manager.operations.admission.image_volumes import FilesAtRisk, check_may_prune, check_may_scale
 from flota.manager.store import Store
 from flota.rpc.errors import FailedPrecondition
 from flota.stacks import lost_writers

@@ -7,7 +7,7 @@ next deploy is accepted: the last moment at which they still run that revision.
 import copy
 
 from flota.manager.controllers.stacks import members
-from flota.manager.operations.rollback_targets import (
+from flota.manager.operations.services.rollback_targets import (
     asks_for_tasks,
     has_failed_in_replicas,
     has_passed_replica,

@@ -10,7 +10,7 @@ from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.secrets import withdrawn_certificates
 from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation
-from flota.manager.operations.registry_logins import ignored_login
+from flota.manager.operations.images.registry_logins import ignored_login
 from flota.manager.store import Store, Transaction
 from flota.specs.findings import IMAGE_GOES_BACK, POLLED_IMAGE_TAKEN_BACK, Finding, Severity, by_severity
 from flota.v1.specs_pb2 import ServiceSpec

@@ -12,8 +12,8 @@ from flota.manager.access.permissions import check_stack, is_admin, needs_role
 from flota.manager.homes.placement.stack_volumes import is_record_needed
 from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
-from flota.model.stack_records import RECORD
 from flota.specs.services.task_templates import template_limits
+from flota.specs.stacks.stack_records import RECORD
 from flota.stacks.records import KEPT, SUPERSEDED, as_config, from_config, next_revision, short_outcome, summary_of
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config

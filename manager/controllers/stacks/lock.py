@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
 from flota.manager.store import Store, Transaction
-from flota.model.stack_records import RECORD
-from flota.specs.stack_releases import Event, next_state
+from flota.specs.stacks.stack_records import RECORD
+from flota.specs.stacks.stack_releases import Event, next_state
 from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config

@@ -4,14 +4,14 @@ import asyncio
 from collections.abc import Iterator
 from functools import partial
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.stacks import history
 from flota.manager.controllers.stacks.runner import Runner
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.operations import Operations
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, Transaction
-from flota.model.ids import new_id
-from flota.model.stack_records import RECORD
+from flota.specs.ids import new_id
+from flota.specs.stacks.stack_records import RECORD
 from flota.stacks.records import OUTCOME, REVISION, from_config
 from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackBatch, StackRun

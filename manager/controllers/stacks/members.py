@@ -3,13 +3,13 @@
 import copy
 from collections.abc import Iterable
 
-from flota.manager.operations.gate_status import is_new_version
-from flota.manager.operations.rollback_targets import asks_for_tasks, is_proven
+from flota.manager.operations.services.rollback_targets import asks_for_tasks, is_proven
+from flota.manager.operations.updates.gate_status import is_new_version
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.task_states import REPLICAS, is_replica, is_wanted
 from flota.specs.rollout import updates
 from flota.specs.services.service_tasks import is_outdated
-from flota.specs.stack_releases import is_active
+from flota.specs.stacks.stack_releases import is_active
+from flota.specs.task_states import REPLICAS, is_replica, is_wanted
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.difference import differing_fields, is_set_by_hand, merged
 from flota.stacks.records import without_credentials

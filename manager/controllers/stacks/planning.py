@@ -20,21 +20,21 @@ from flota.manager.controllers.stacks.writes import write
 from flota.manager.findings.change import changes_in
 from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation
-from flota.manager.operations.image_volumes import keep_one_replica, kept_by_rollback
-from flota.manager.operations.lost_images import check_images_exist
+from flota.manager.operations.admission.image_volumes import keep_one_replica, kept_by_rollback
+from flota.manager.operations.admission.lost_images import check_images_exist
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
-from flota.model.command_lines import shell_words
-from flota.model.stack_records import is_record
-from flota.model.task_states import is_replica, is_wanted
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from flota.specs.access.ownership import GENERATED
 from flota.specs.errors import BadValue
 from flota.specs.findings import Finding, Severity
-from flota.specs.ownership import GENERATED
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.rollout.slots import has_failed_for_good
 from flota.specs.services.service_tasks import is_scheduled
+from flota.specs.stacks.stack_records import is_record
+from flota.specs.task_states import is_replica, is_wanted
 from flota.specs.versions import (
     full_name,
     name_of,

@@ -15,11 +15,11 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import takewhile
 
-from flota.manager.clock import Clock
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.clocks.clock import Clock
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
-from flota.model.command_lines import shell_words
 from flota.rpc.errors import FailedPrecondition, ResourceExhausted
+from flota.specs.messages.command_lines import shell_words
 from flota.v1.stack_pb2 import DeployQueue
 from flota.v1.types_pb2 import NodeRole
 

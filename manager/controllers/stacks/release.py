@@ -10,16 +10,17 @@ from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import history, lock, members, rollback
 from flota.manager.controllers.stacks.verdict import Failure, Observation
-from flota.manager.operations import Operation, update_controls, update_status
+from flota.manager.operations import Operation
+from flota.manager.operations.services import update_controls
+from flota.manager.operations.updates import update_status
 from flota.manager.store import ReadTables, Store, Transaction, tasks_of
-from flota.model.command_lines import shell_words
-from flota.model.task_states import ORCHESTRATED
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.fixes import as_lines
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import as_lines
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.service_tasks import given_up, is_job
 from flota.specs.services.stability import Stuck
-from flota.specs.stack_releases import (
+from flota.specs.stacks.stack_releases import (
     Event,
     is_active,
     next_state,
@@ -27,6 +28,7 @@ from flota.specs.stack_releases import (
     summary,
     ways_out_of_hold,
 )
+from flota.specs.task_states import ORCHESTRATED
 from flota.stacks.changes import not_deployed
 from flota.stacks.records import CONVERGED, SUPERSEDED
 from flota.v1.objects_pb2 import Service

@@ -3,15 +3,17 @@
 from flota.manager.controllers.stacks import members, rotations
 from flota.manager.controllers.stacks.first_host_access import drop_later_changes
 from flota.manager.controllers.stacks.running_jobs import interrupted_by, runs_once
-from flota.manager.operations import Operation, gate_status, services
-from flota.manager.operations.image_volumes import keep_one_replica, paths_with_own_files
-from flota.manager.operations.signatures import Unproven
+from flota.manager.operations import Operation
+from flota.manager.operations.admission.image_volumes import keep_one_replica, paths_with_own_files
+from flota.manager.operations.images.signatures import Unproven
+from flota.manager.operations.services import services
+from flota.manager.operations.updates import gate_status
 from flota.manager.store import Transaction, tasks_of
-from flota.model.task_states import REPLICAS
 from flota.rpc.errors import FlotaError
 from flota.specs.rollout import updates
 from flota.specs.rollout.port_setting import keep_choice, keep_choice_after_failure
-from flota.specs.stack_releases import has_way_back
+from flota.specs.stacks.stack_releases import has_way_back
+from flota.specs.task_states import REPLICAS
 from flota.specs.volumes.writers import written_storage
 from flota.stacks.difference import differing_fields, merged
 from flota.stacks.one_shots import run_once

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from flota.manager.access.permissions import may_use, stack_of
-from flota.manager.operations.outdated_consumers import outdated_consumers
-from flota.manager.operations.removed_values import was_removed
+from flota.manager.operations.secrets.outdated_consumers import outdated_consumers
+from flota.manager.operations.secrets.removed_values import was_removed
 from flota.manager.store import ReadTables, Store, Transaction
 from flota.manager.store.versions import current_version, family_of, table_of
 from flota.rpc.auth.callers import Caller

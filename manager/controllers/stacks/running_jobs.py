@@ -1,11 +1,11 @@
 """Finds the tasks that a release must let finish: those of jobs, one-shot services and release commands. Pure."""
 
-from flota.manager.operations.gate_status import is_new_version
+from flota.manager.operations.updates.gate_status import is_new_version
 from flota.manager.orchestrator.model.tasks import is_gone
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_release, is_replica
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.specs.services.service_tasks import is_job, is_scheduled, may_end
+from flota.specs.task_states import is_release, is_replica
 from flota.stacks.one_shots import run_once
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState

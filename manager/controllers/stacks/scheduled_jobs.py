@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from flota.manager.controllers.stacks.planning import Planned
-from flota.model.command_lines import shell_words
 from flota.specs.findings import Finding
-from flota.specs.schedules import asks_for_runs, schedule_of
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.services.schedules import asks_for_runs, schedule_of
 from flota.v1.specs_pb2 import ServiceSpec
 
 

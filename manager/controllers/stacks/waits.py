@@ -5,23 +5,23 @@ from collections.abc import Awaitable, Callable, Container, Sequence
 from contextlib import suppress
 from functools import partial
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
+from flota.manager.clocks.time_slicing import result_of
 from flota.manager.controllers.stacks.running_jobs import is_under_way
 from flota.manager.controllers.stacks.verdict import Failure, Judge, Observation, Wait
-from flota.manager.operations.update_status import has_failed
+from flota.manager.loops.watch_loop import RETRY_DELAY
+from flota.manager.operations.updates.update_status import has_failed
 from flota.manager.orchestrator.confirmation_requests import unconfirmed
 from flota.manager.orchestrator.rollout.results import awaits_volume
 from flota.manager.store import Event, Store, WatchClosed
-from flota.manager.time_slicing import result_of
-from flota.manager.watch_loop import RETRY_DELAY
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import Unavailable
 from flota.specs.rollout.status import evaluate_in_steps
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.stability import Stability, Stuck
-from flota.specs.stack_releases import is_active
+from flota.specs.stacks.stack_releases import is_active
 from flota.specs.syntax.units import NANO, nanoseconds_of
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import StackRun

@@ -5,9 +5,12 @@ from collections.abc import Callable, Collection, Iterable
 
 from flota.manager.controllers.stacks.first_host_access import drop_later_changes
 from flota.manager.controllers.stacks.members import spec_at
-from flota.manager.operations import Operation, networks, secrets_and_configs, services
-from flota.manager.operations.git_sync import declared_form
-from flota.manager.operations.signatures import Proofs, Wanted
+from flota.manager.operations import Operation
+from flota.manager.operations.images.signatures import Proofs, Wanted
+from flota.manager.operations.networks import networks
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services
+from flota.manager.operations.swarm.git_sync import declared_form
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.specs.services.service_tasks import becomes_job

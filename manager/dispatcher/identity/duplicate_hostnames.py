@@ -16,9 +16,9 @@ from contextlib import suppress
 import structlog
 
 from flota.manager.ca.service import refusing
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
+from flota.manager.loops.watch_loop import RETRY_DELAY
 from flota.manager.store import ReadTables, Store, StoreError, Transaction
-from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FlotaError
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node

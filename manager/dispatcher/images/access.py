@@ -5,7 +5,7 @@ from random import Random
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.rights import needed_by
 from flota.manager.store import Store
-from flota.model.image_references import ImageReference
+from flota.specs.images.image_references import ImageReference
 from flota.v1.types_pb2 import NodeRole, NodeState
 
 

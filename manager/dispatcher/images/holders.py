@@ -11,8 +11,8 @@ from itertools import chain, islice
 from random import Random
 
 from flota.manager.dispatcher.images.layer_claims import LayerClaims
-from flota.model.image_references import ImageReference
-from flota.model.platforms import normal_architecture
+from flota.specs.images.image_references import ImageReference
+from flota.specs.images.platforms import normal_architecture
 from flota.v1.images_pb2 import GetImageHoldersResponse, HeldImage, HeldImages
 
 # The maximum number of holders in one response.

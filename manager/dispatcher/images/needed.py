@@ -10,10 +10,10 @@ from typing import NamedTuple
 from flota.base.message_cache import MessageCache
 from flota.manager.dispatcher.images import old_revisions
 from flota.manager.store import Store, Transaction
-from flota.model.image_references import ImageReference
-from flota.model.stack_records import RECORD
 from flota.rpc.errors import NotFound
+from flota.specs.images.image_references import ImageReference
 from flota.specs.services.task_images import images_of
+from flota.specs.stacks.stack_records import RECORD
 from flota.stacks import records
 from flota.v1.objects_pb2 import Config, Service, ServiceHistory
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec

@@ -8,9 +8,9 @@ import copy
 from collections.abc import Collection, Iterable, Iterator
 
 from flota.manager.store import Store, Transaction
-from flota.model.task_states import is_wanted
 from flota.rpc.errors import NotFound
 from flota.specs.services.task_images import images_of
+from flota.specs.task_states import is_wanted
 from flota.stacks.records import CONVERGED, is_failure
 from flota.v1.objects_pb2 import Node, Service, ServiceHistory
 from flota.v1.specs_pb2 import TaskSpec

@@ -4,7 +4,7 @@ import asyncio
 import copy
 from collections.abc import Mapping, Set
 
-from flota.manager.changes import Group, commit
+from flota.manager.operations.changes import Group, commit
 from flota.manager.store import Store
 from flota.specs.services.task_images import images_of
 from flota.v1.objects_pb2 import Service

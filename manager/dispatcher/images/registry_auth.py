@@ -12,9 +12,9 @@ from contextlib import suppress
 
 from flota.base.background import cancel
 from flota.base.processes import programs
-from flota.model.image_references import ImageReference
-from flota.model.registry_logins import encoded, key_of, login_of_helper, registry_host
 from flota.rpc.errors import Unavailable
+from flota.specs.images.image_references import ImageReference
+from flota.specs.images.registry_logins import encoded, key_of, login_of_helper, registry_host
 
 # A helper times out after _LIMIT seconds. Its result is cached for _FRESH seconds, because many nodes pull at once.
 _LIMIT = 30.0

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from flota.manager.homes.placement.homes import mounting
 from flota.manager.store import ReadTables
-from flota.model.image_references import ImageReference
 from flota.specs.constraints import placement_selects
+from flota.specs.images.image_references import ImageReference
 from flota.specs.services.task_images import images_of
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import TaskState

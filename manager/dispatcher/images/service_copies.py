@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from flota.manager.dispatcher.images.grants import is_granted, last_node_to_run
 from flota.manager.dispatcher.images.holders import ImageHolders
-from flota.manager.operations.update_status import is_under_way
+from flota.manager.operations.updates.update_status import is_under_way
 from flota.manager.store import Store
 from flota.manager.store.schema import ANY_COPIED
-from flota.model.platforms import architecture_of
 from flota.specs.constraints import placement_selects
-from flota.specs.image_ownership import image_key
+from flota.specs.images.image_ownership import image_key
+from flota.specs.images.platforms import architecture_of
 from flota.specs.services.task_images import images_on, is_pinned
 from flota.specs.volumes.copies import is_copied
 from flota.v1.objects_pb2 import Node, Service

@@ -38,11 +38,11 @@ from flota.base.deadlines import (
     RecentDelay,
     allowing_for,
 )
-from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.dispatcher.liveness.suspicion import AT_ONCE, Suspicion, is_most
 from flota.manager.dispatcher.session import Session
-from flota.model.ids import new_id
+from flota.manager.reports.availability import LEADER_FOUND_WITHIN
 from flota.rpc.errors import FailedPrecondition, ResourceExhausted
+from flota.specs.ids import new_id
 from flota.v1.types_pb2 import NodeState
 
 type State = NodeState.ValueType

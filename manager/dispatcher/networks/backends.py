@@ -8,10 +8,10 @@ from collections.abc import Collection
 
 from flota.manager.dispatcher.networks.peers import as_sent
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_presumed_lost, is_replica
 from flota.specs.rollout.lifecycle import Phase, classify, is_down, may_get_traffic, predates_boot
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import creation_order
+from flota.specs.task_states import is_presumed_lost, is_replica
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import TaskState
 

@@ -20,7 +20,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 from flota.base.deadlines import MAX_DRAINING_TIME
-from flota.model.networks.network_options import DNS_CACHE_TIMEOUT
+from flota.specs.networks.network_options import DNS_CACHE_TIMEOUT
 
 # Seconds to wait for a node's confirmation. It usually takes milliseconds, and a few hundred on a very busy node.
 LIMIT = 1.0

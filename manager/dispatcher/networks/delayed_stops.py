@@ -9,13 +9,13 @@ import asyncio
 import copy
 
 from flota.base.deadlines import TOLERATED_PAUSE
-from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
 from flota.manager.dispatcher.networks.connection_draining import ConnectionDraining
-from flota.manager.operations.decision_log import note
+from flota.manager.operations.changes import Group, commit
+from flota.manager.operations.updates.decision_log import note
 from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
 from flota.manager.store import Store
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.v1.objects_pb2 import Node, Task
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Network
 
 from flota.manager.store import Event, ReadTables
-from flota.model.networks.address_ranges import parsed, ranges_of
+from flota.specs.networks.address_ranges import parsed, ranges_of
 from flota.specs.networks.local_subnets import Source, Span
 from flota.specs.networks.subnets import subnets_of
 from flota.v1.dispatcher_pb2 import LocalSubnets

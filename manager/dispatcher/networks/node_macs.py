@@ -7,8 +7,8 @@ bytes of a hash. The result depends only on the store, so it is the same under e
 
 import hashlib
 
-from flota.model.networks.mac_addresses import four_bytes
-from flota.model.networks.node_addresses import node_address
+from flota.specs.networks.mac_addresses import four_bytes
+from flota.specs.networks.node_addresses import node_address
 from flota.specs.sort_keys import creation_order
 from flota.v1.objects_pb2 import Node
 

@@ -4,20 +4,20 @@ import copy
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from flota.manager.confirmations import is_asked
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
-from flota.model.networks.listening_ports import exposed_ports, reported_ports, tcp_ports, without_ranges
-from flota.model.networks.network_options import PREDEFINED
-from flota.model.networks.port_ranges import first_ports
-from flota.model.networks.target_ports import peer_target_ports
-from flota.model.task_states import is_canary, is_presumed_lost, is_replica, task_name
+from flota.manager.reports.confirmations import is_asked
+from flota.specs.access.ownership import STACK
+from flota.specs.networks.listening_ports import exposed_ports, reported_ports, tcp_ports, without_ranges
+from flota.specs.networks.network_options import PREDEFINED
 from flota.specs.networks.packet_filters import can_filter
 from flota.specs.networks.policy import enforced_allow_from
 from flota.specs.networks.port_conflicts import defers_ports
-from flota.specs.ownership import STACK
+from flota.specs.networks.port_ranges import first_ports
+from flota.specs.networks.target_ports import peer_target_ports
 from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import is_canary, is_presumed_lost, is_replica, task_name
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey

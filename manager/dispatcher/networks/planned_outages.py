@@ -4,8 +4,8 @@ After a crash or the loss of a node, connections are refused as usual, so that c
 """
 
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_replica
 from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.task_states import is_replica
 from flota.v1.objects_pb2 import Task
 
 _COMING = (Phase.PENDING, Phase.UNSCHEDULABLE, Phase.STANDBY, Phase.STARTING, Phase.ON_TRIAL)

@@ -1,18 +1,18 @@
 """Tracks which nodes run the reverse proxy, and the routes, certificates, user lists and pages they need. Pure.
 
 While any service has a route, each capable node that satisfies the cluster's constraints holds all secrets and configs
-for the reverse proxy (flota/model/routes/reverse_proxy.py). Other nodes receive no routes. Routes are sent with their
+for the reverse proxy (flota/specs/routing/reverse_proxy.py). Other nodes receive no routes. Routes are sent with their
 resolutions (flota.specs.routing), which are updated when the middlewares and services that they name change.
 """
 
 import copy
 from collections.abc import Callable, Collection, Iterable
 
-from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE, SHOWN
-from flota.model.routes.route_order import backend_port
 from flota.specs.constraints import node_fits
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import asks_a_service, resolve
+from flota.specs.routing.reverse_proxy import CERTIFICATE, PURPOSE, SHOWN
+from flota.specs.routing.route_order import backend_port
 from flota.specs.versions import (
     File,
     name_of,

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 
 from flota.manager.dispatcher.networks.reverse_proxies import Key
-from flota.model.networks.node_reach import (
+from flota.specs.networks.node_reach import (
     data_path_of,
     has_tunnels,
     is_hidden,

@@ -3,28 +3,28 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from flota.manager.operations.update_status import is_under_way
+from flota.manager.operations.updates.update_status import is_under_way
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.orchestrator.supervision import disruption
 from flota.manager.orchestrator.supervision.relocation_policy import moves_before_reboot
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.task_states import (
+from flota.specs.constraints import placement_selects
+from flota.specs.defaults import mode_of
+from flota.specs.nodes.node_names import node_name
+from flota.specs.rollout.lifecycle import Phase, classify
+from flota.specs.rollout.monitoring import ran_since
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.services.service_tasks import is_idle, is_job
+from flota.specs.task_states import (
     REPLICAS,
     is_one_off,
     is_terminal,
     is_wanted,
     slot_name,
 )
-from flota.model.volumes.volume_moves import is_unfinished
-from flota.specs.constraints import placement_selects
-from flota.specs.defaults import mode_of
-from flota.specs.node_names import node_name
-from flota.specs.rollout.lifecycle import Phase, classify
-from flota.specs.rollout.monitoring import ran_since
-from flota.specs.services.replicas import replicas_of
-from flota.specs.services.restart_policy import STABLE_AFTER
-from flota.specs.services.service_tasks import is_idle, is_job
+from flota.specs.volumes.volume_moves import is_unfinished
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, RestartPolicy

@@ -9,7 +9,7 @@ import copy
 from collections.abc import Iterator
 from random import Random
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.eligibility.eligibility import eligible_nodes
 from flota.manager.eligibility.nodes import is_available
 from flota.manager.findings.reboots import checks
@@ -25,9 +25,9 @@ from flota.manager.store import ReadTables, Store
 from flota.manager.volumes.handover.groups import Group, groups_on
 from flota.manager.volumes.moves import targets
 from flota.manager.volumes.moves.decide import cause_of
-from flota.model.task_states import is_one_off, is_replica, is_wanted
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.service_tasks import is_job
+from flota.specs.task_states import is_one_off, is_replica, is_wanted
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot, PlannedTask
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, TaskState

@@ -9,17 +9,17 @@ import copy
 import hashlib
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from flota.manager.availability import availability, awaits_reboot
 from flota.manager.eligibility.demand import Binding
 from flota.manager.homes.states import lineages
+from flota.manager.reports.availability import availability, awaits_reboot
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_release, is_replica, is_wanted, template_slot
+from flota.specs.access.ownership import STACK
 from flota.specs.constraints import names_a_node, placement_selects
-from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand, has_former_slice
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_release, is_replica, is_wanted, template_slot
 from flota.specs.volumes.copies import is_leased
 from flota.specs.volumes.writers import (
     data_binds,

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from flota.manager.eligibility.demand import Binding
 from flota.manager.homes.placement import common_homes
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_one_off
 from flota.specs.constraints import constraints_hold
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
+from flota.specs.task_states import is_one_off
 from flota.specs.volumes.missing_source import DOCKER_SOCKETS, FLOTA_SOCKET
 from flota.specs.volumes.writers import required_sources
 from flota.v1.objects_pb2 import Node, Task

@@ -12,11 +12,11 @@ from flota.manager.homes.placement import bind_homes
 from flota.manager.homes.placement.planned_targets import pending_specs
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_terminal
+from flota.specs.access.ownership import STACK
 from flota.specs.constraints import constraints_hold, placement_selects
-from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.replicas import has_one_replica, max_replicas
+from flota.specs.task_states import is_terminal
 from flota.specs.volumes.writers import is_global, is_only_writer, placing_binds, plain_volumes
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec

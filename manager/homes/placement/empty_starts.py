@@ -12,17 +12,17 @@ from typing import NamedTuple
 
 from flota.manager.eligibility.eligibility import fits_now, next_task, selection_of, why_excluded
 from flota.manager.eligibility.nodes import is_available
+from flota.manager.eligibility.quorums import peer_services
 from flota.manager.homes.placement import bind_homes, common_homes
 from flota.manager.homes.states import lineages
-from flota.manager.quorums import peer_services
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_one_off
+from flota.specs.access.ownership import STACK
 from flota.specs.constraints import affinities_of
-from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.quorums import has_members
 from flota.specs.services.replicas import has_one_replica
+from flota.specs.task_states import is_one_off
 from flota.v1.objects_pb2 import Node, Service, Task
 
 # The choice is made for each waiting task, so its cost is bounded: the number of tasks that are planned together, and

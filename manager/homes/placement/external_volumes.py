@@ -5,13 +5,13 @@ See docs/reference/volumes.md.
 
 from collections.abc import Iterator
 
-from flota.manager.availability import is_given_up
 from flota.manager.eligibility.demand import Binding
+from flota.manager.reports.availability import is_given_up
 from flota.manager.store import ReadTables
-from flota.model.task_states import task_name
 from flota.specs.constraints import constraints_hold
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import task_name
 from flota.specs.volumes.copies import is_leased
 from flota.specs.volumes.writers import may_be_local, on_loss
 from flota.v1.objects_pb2 import Node, Service, Task

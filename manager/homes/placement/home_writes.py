@@ -21,7 +21,7 @@ from flota.manager.homes.placement.homes import (
 )
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Transaction
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.copies import is_copied
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import OnLoss

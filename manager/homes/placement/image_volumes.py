@@ -9,15 +9,15 @@ from collections.abc import Iterator
 
 from flota.manager.eligibility.demand import Binding
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_replica, is_terminal
-from flota.model.volumes.kept_files import NAMED
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import has_passed_trial, is_desired_to_run, is_started_and_wanted, was_assigned
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_replica, is_terminal
 from flota.specs.volumes.image_volumes import ending_volumes, is_disposable, mount_at
+from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import InheritedVolumes, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import TaskState

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
-from flota.model.command_lines import shell_words
-from flota.specs.fixes import Fix, joined, offer
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, joined, offer
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import BackupSearch, Node, VolumeHome
 
 

@@ -8,12 +8,12 @@ scaling and moves alike. orchestrator/modes/maintenance.py stops the slot's earl
 from flota.manager.homes.placement.homes import own_home
 from flota.manager.store import ReadTables
 from flota.manager.store.schema import ANY_MAINTENANCE
-from flota.model.task_states import is_maintenance, is_replica, is_terminal, template_slot
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, occupies_node
 from flota.specs.rollout.monitoring import stopped_at
 from flota.specs.rollout.slots import name_of
 from flota.specs.services.service_tasks import place_of
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import is_maintenance, is_replica, is_terminal, template_slot
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Task, VolumeHome
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from flota.manager.store import ReadTables
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.v1.objects_pb2 import Service, Task

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from flota.manager.eligibility.demand import Binding
 from flota.manager.store import ReadTables
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.recovery import is_under_way, replacement_of
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes

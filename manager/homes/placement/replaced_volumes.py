@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from flota.manager.homes.placement.users import is_written_alone, mounts_of
 from flota.manager.store import ReadTables
-from flota.model.volumes.volume_moves import is_unfinished
+from flota.specs.volumes.volume_moves import is_unfinished
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import OnLoss, Volume
 

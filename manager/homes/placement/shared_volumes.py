@@ -11,12 +11,12 @@ from flota.manager.eligibility.nodes import is_available
 from flota.manager.homes.placement.users import is_written_alone, mounts_of
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_replica
 from flota.specs.constraints import names_a_node
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.service_tasks import undoes_scaling
 from flota.specs.services.task_templates import example_task, expand
+from flota.specs.task_states import is_replica
 from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, on_loss, written_mounts
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import Mount, OnLoss

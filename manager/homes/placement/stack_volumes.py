@@ -8,8 +8,8 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 
 from flota.manager.store import ReadTables
-from flota.model.ids import ID_LENGTH
-from flota.specs.ownership import GENERATED, STACK
+from flota.specs.access.ownership import GENERATED, STACK
+from flota.specs.ids import ID_LENGTH
 from flota.specs.versions import name_of
 from flota.specs.volumes.kept_names import original_of
 from flota.stacks.records import unpack

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 
-from flota.manager.availability import transit_time
 from flota.manager.homes.preflight.bind_sources import MAX_NODES, TIMEOUT
 from flota.manager.homes.preflight.forecast import is_unknown
+from flota.manager.reports.availability import transit_time
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.backup_rules import mount_of

@@ -5,11 +5,11 @@ from collections.abc import Iterator, Mapping
 from flota.manager.homes.placement import shared_volumes
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
-from flota.model.command_lines import shell_words
-from flota.model.task_states import is_replica
 from flota.specs.findings import EXTERNAL_VOLUME_MISSING, Finding
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import example_task, expand
+from flota.specs.task_states import is_replica
 from flota.specs.volumes.swaps import summarized, swapped_volumes
 from flota.specs.volumes.writers import external_volumes, is_global, is_only_writer, lasting_volumes, plain_volumes
 from flota.v1.objects_pb2 import Node, Service

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 
 from flota.manager.store import ReadTables
-from flota.model.volumes.volume_moves import is_unfinished, newest_state
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes.lineage import EARLIER_STATE, OLDER_THAN_COPY, difference, is_removed, lineage_of
+from flota.specs.volumes.volume_moves import is_unfinished, newest_state
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import Volume, VolumeLineage
 

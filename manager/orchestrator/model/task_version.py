@@ -9,14 +9,14 @@ import copy
 from collections.abc import Iterable
 
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.networks.listening_ports import exposed_ports, retargeted
-from flota.model.networks.port_ranges import host_mode_ports
-from flota.model.networks.target_ports import target_ports_of
-from flota.model.task_states import REPLICAS, is_replica, is_wanted
 from flota.specs.constraints import affinities_of, constraints_hold, placement_selects
+from flota.specs.networks.listening_ports import exposed_ports, retargeted
+from flota.specs.networks.port_ranges import host_mode_ports
+from flota.specs.networks.target_ports import target_ports_of
 from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
+from flota.specs.task_states import REPLICAS, is_replica, is_wanted
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskState
 

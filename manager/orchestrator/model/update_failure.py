@@ -1,10 +1,10 @@
 """Fails an update: rolls it back if that is wanted and the swarm allows it, and else pauses it. Pure."""
 
-from flota.manager.operations import update_status
-from flota.manager.operations.update_status import Cause
+from flota.manager.operations.updates import update_status
+from flota.manager.operations.updates.update_status import Cause
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.store import tasks_of
-from flota.model.task_states import REPLICAS
+from flota.specs.task_states import REPLICAS
 from flota.v1.objects_pb2 import Service
 
 

@@ -11,7 +11,7 @@ from flota.manager.orchestrator.supervision.disruption import Budget
 from flota.manager.orchestrator.supervision.slots import by_slot, drop, end_trials, fill, give_up, reconcile
 from flota.manager.orchestrator.update import updater
 from flota.specs.constraints import placement_selects
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState
 

@@ -11,11 +11,11 @@ from flota.manager.orchestrator.modes.replicated import lowest_free
 from flota.manager.orchestrator.supervision.disruption import Budget
 from flota.manager.orchestrator.supervision.slots import by_slot, drop, fill, give_up, reconcile
 from flota.manager.store import tasks_of
-from flota.model.task_states import ORCHESTRATED, is_terminal
 from flota.specs.constraints import placement_selects
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_desired_to_run, occupies_node
 from flota.specs.services.service_tasks import is_scheduled
+from flota.specs.task_states import ORCHESTRATED, is_terminal
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 

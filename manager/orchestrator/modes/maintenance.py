@@ -6,10 +6,10 @@ maintenance task has ended (homes/placement/maintenance.py), so nothing has to b
 
 import math
 
-from flota.manager.changes import Group
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.homes.placement import maintenance
-from flota.manager.operations.decision_log import RESTART, short
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates.decision_log import RESTART, short
 from flota.manager.orchestrator.model.decisions import Slot, World
 from flota.manager.orchestrator.model.task_version import awaits_gate
 from flota.manager.orchestrator.model.tasks import is_gone, with_desired_state

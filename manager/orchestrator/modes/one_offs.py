@@ -6,16 +6,16 @@ updated, scaled, stopped or put to sleep. Its node stops it when its client disc
 
 from collections.abc import Iterable
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.placement.maintenance import moved_home
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import is_over_for_good
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_at
 from flota.manager.orchestrator.supervision.slots import drop
 from flota.manager.store import tasks_of
-from flota.model.task_states import ONE_OFFS, is_maintenance, is_one_off, is_terminal
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, was_assigned
 from flota.specs.rollout.slots import name_of
+from flota.specs.task_states import ONE_OFFS, is_maintenance, is_one_off, is_terminal
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 

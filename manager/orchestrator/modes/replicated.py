@@ -5,8 +5,8 @@ Based on SwarmKit's manager/orchestrator/replicated.
 
 import itertools
 
-from flota.manager.changes import Group
 from flota.manager.homes.placement import image_volumes
+from flota.manager.operations.changes import Group
 from flota.manager.orchestrator.model.decisions import Decision, Key, Slot, World
 from flota.manager.orchestrator.model.task_version import version_for_new_slots
 from flota.manager.orchestrator.model.tasks import with_desired_state

@@ -6,15 +6,15 @@ jobs.py.
 
 import copy
 
-from flota.manager.changes import Group
+from flota.manager.operations.changes import Group
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.task_history import limit_for
 from flota.manager.orchestrator.modes import jobs
 from flota.manager.orchestrator.supervision.restart import may_start_at
 from flota.manager.orchestrator.supervision.slots import drop
 from flota.manager.store import tasks_of
-from flota.model.task_states import ORCHESTRATED, is_one_off
-from flota.specs.schedules import RETRIES, label_replicas, run_name
+from flota.specs.services.schedules import RETRIES, label_replicas, run_name
+from flota.specs.task_states import ORCHESTRATED, is_one_off
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.types_pb2 import TaskState

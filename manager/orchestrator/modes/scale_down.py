@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 
+from flota.manager.clocks.time_slicing import do_at_once
 from flota.manager.homes.placement.bind_homes import paths_of, stored_home
 from flota.manager.homes.placement.homes import local_volumes, own_home
 from flota.manager.orchestrator.model.decisions import Slot, World
@@ -13,7 +14,6 @@ from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.orchestrator.supervision.slots import has_ended
 from flota.manager.scheduler.candidates import Zone
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
-from flota.manager.time_slicing import do_at_once
 from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_wanted
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.restart_policy import STABLE_AFTER

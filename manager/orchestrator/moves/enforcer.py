@@ -11,17 +11,16 @@ manager/orchestrator/constraintenforcer, which stops all tasks at once and uses 
 
 from collections.abc import Iterable, Iterator
 
-from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.eligibility.demand import GenericPool
 from flota.manager.homes.placement.homes import read_elsewhere
-from flota.manager.operations.decision_log import ENFORCER
+from flota.manager.loops.watch_loop import RETRY_DELAY, WatchLoop
+from flota.manager.operations.changes import Group, commit
+from flota.manager.operations.updates.decision_log import ENFORCER
 from flota.manager.orchestrator.model.task_version import fits_its_node
 from flota.manager.orchestrator.model.tasks import is_active, is_news_for_tasks, with_desired_state
 from flota.manager.orchestrator.supervision.relocation_policy import limit_per_node
 from flota.manager.store import Event, ReadTables, Store
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.model.task_states import is_replica
 from flota.specs.constraints import node_fits
 from flota.specs.rollout.lifecycle import (
     is_desired_to_run,
@@ -31,6 +30,7 @@ from flota.specs.rollout.lifecycle import (
     serves_or_runs_job,
 )
 from flota.specs.sort_keys import creation_order
+from flota.specs.task_states import is_replica
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import RestartPolicy, TaskState

@@ -13,12 +13,11 @@ tasks at once (moby#34139).
 
 from collections.abc import Collection, Iterable
 
-from flota.manager.availability import awaits_reboot
-from flota.manager.changes import Group
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.placement import image_volumes
-from flota.manager.operations.decision_log import MOVE, short
-from flota.manager.operations.update_status import has_failed, is_paused
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates.decision_log import MOVE, short
+from flota.manager.operations.updates.update_status import has_failed, is_paused
 from flota.manager.orchestrator.model.decisions import Decision, Key, Slot, World
 from flota.manager.orchestrator.model.task_version import awaits_gate
 from flota.manager.orchestrator.model.tasks import with_desired_state
@@ -29,11 +28,12 @@ from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.supervision.relocation_policy import is_moved, starts_first
 from flota.manager.orchestrator.supervision.restart import schedule, waits, why_ended
 from flota.manager.orchestrator.supervision.slots import drop, has_ended, new_replacement_task
-from flota.model.task_states import is_terminal, is_wanted
+from flota.manager.reports.availability import awaits_reboot
 from flota.specs.rollout.lifecycle import Phase, classify, is_unschedulable, was_assigned
 from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.rollout.updates import monitor_of
 from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.task_states import is_terminal, is_wanted
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 

@@ -6,7 +6,7 @@ fails no update: only the problem `service-not-listening` reads it.
 
 from collections.abc import Collection, Sequence
 
-from flota.model.networks.listening_ports import EPHEMERAL_PORTS, UDP, exposed_ports, reported_ports, tcp_ports
+from flota.specs.networks.listening_ports import EPHEMERAL_PORTS, UDP, exposed_ports, reported_ports, tcp_ports
 from flota.specs.services.service_tasks import is_another, place_of
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import EarlierListeners, Service, Task

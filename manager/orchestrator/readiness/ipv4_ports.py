@@ -6,7 +6,7 @@ to lose, and one that has accepted IPv4 may have. The worker applies the result 
 
 from collections.abc import Collection
 
-from flota.model.networks.listening_ports import exposed_ports, has_open_target, retargeted
+from flota.specs.networks.listening_ports import exposed_ports, has_open_target, retargeted
 from flota.specs.sort_keys import slot_order
 from flota.v1.objects_pb2 import Task
 

@@ -18,12 +18,12 @@ from flota.manager.orchestrator.readiness.guess import passive_replicas
 from flota.manager.orchestrator.readiness.guess.ports import guess_ports
 from flota.manager.orchestrator.readiness.ipv4_ports import ipv4_ports
 from flota.manager.store import tasks_of
-from flota.model.networks.listening_ports import exposed_ports
-from flota.model.task_states import REPLICAS, is_release
+from flota.specs.networks.listening_ports import exposed_ports
 from flota.specs.rollout import updates
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rollout.port_setting import for_version, targets_of
 from flota.specs.syntax.wait_for_ports import declared_ports
+from flota.specs.task_states import REPLICAS, is_release
 from flota.v1.objects_pb2 import Service, Task
 
 

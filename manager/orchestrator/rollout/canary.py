@@ -10,11 +10,10 @@ import math
 from collections.abc import Iterable
 from itertools import chain, count, islice
 
-from flota.manager.changes import Group
-from flota.manager.clock import seconds, timestamp
-from flota.manager.confirmations import is_asked
-from flota.manager.operations import gate_status, update_status
-from flota.manager.operations.decision_log import UPDATE
+from flota.manager.clocks.clock import seconds, timestamp
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates import gate_status, update_status
+from flota.manager.operations.updates.decision_log import UPDATE
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import is_node_ready, with_traffic
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
@@ -22,9 +21,9 @@ from flota.manager.orchestrator.rollout.gate_failure import failed
 from flota.manager.orchestrator.supervision.slots import drop, has_ended, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration, why_failed
 from flota.manager.orchestrator.update.verdicts import is_overdue, usual_run
-from flota.model.command_lines import shell_words
-from flota.model.task_states import CANARY_SLOTS, is_canary, is_replica, is_terminal, is_wanted
+from flota.manager.reports.confirmations import is_asked
 from flota.specs.defaults import MONITOR_SECONDS
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.rollout.canaries import comparison, fault_of, min_requests
 from flota.specs.rollout.lifecycle import (
     Phase,
@@ -39,6 +38,7 @@ from flota.specs.rollout.port_hints import port_hint
 from flota.specs.rollout.slots import has_closed_ports, name_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
+from flota.specs.task_states import CANARY_SLOTS, is_canary, is_replica, is_terminal, is_wanted
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.types_pb2 import RolloutCause, TaskState

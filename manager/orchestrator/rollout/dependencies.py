@@ -7,15 +7,15 @@ order. Updates do not wait for removed or stopped dependencies. Restarts and sca
 
 from collections.abc import Iterator
 
-from flota.manager.operations.gate_status import is_at_barrier
+from flota.manager.operations.updates.gate_status import is_at_barrier
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.task_states import ORCHESTRATED, is_release, is_terminal
-from flota.specs.ownership import STACK
-from flota.specs.reruns import rerun_of
+from flota.specs.access.ownership import STACK
 from flota.specs.rollout.slots import GOALS, Goal, is_met, survey
 from flota.specs.rollout.updates import is_under_way
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_asleep, is_job, is_scheduled
+from flota.specs.stacks.reruns import rerun_of
+from flota.specs.task_states import ORCHESTRATED, is_release, is_terminal
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.types_pb2 import Dependency, TaskState

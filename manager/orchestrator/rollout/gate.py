@@ -2,17 +2,17 @@
 
 import copy
 
-from flota.manager.changes import Group
-from flota.manager.clock import timestamp
-from flota.manager.operations import gate_status, update_status
+from flota.manager.clocks.clock import timestamp
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates import gate_status, update_status
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.rollout import canary, release_command
 from flota.manager.orchestrator.update.stalls import stall_for_others
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import tasks_of
-from flota.model.task_states import REPLICAS, is_wanted
 from flota.specs.rollout.updates import is_open
+from flota.specs.task_states import REPLICAS, is_wanted
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 

@@ -1,7 +1,7 @@
 """Fails an update at its gate, before any task was replaced. Pure."""
 
-from flota.manager.operations import update_status
-from flota.manager.operations.update_status import TASK_FAILED, Cause
+from flota.manager.operations.updates import update_status
+from flota.manager.operations.updates.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.model.update_failure import fail_update
 from flota.v1.objects_pb2 import Service

@@ -5,12 +5,12 @@ another release command, and is stopped only by its timeout or with its service.
 once-per-service `pre_start` steps.
 """
 
-from flota.manager.changes import Group
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.placement.image_volumes import unshared_paths
-from flota.manager.operations import gate_status, update_status
-from flota.manager.operations.decision_log import UPDATE
-from flota.manager.operations.update_status import TASK_FAILED, Cause
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates import gate_status, update_status
+from flota.manager.operations.updates.decision_log import UPDATE
+from flota.manager.operations.updates.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import (
     is_node_ready,
@@ -24,11 +24,11 @@ from flota.manager.orchestrator.supervision.restart import why_ended
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.verdicts import is_overdue
-from flota.model.task_states import RELEASE_SLOT, is_terminal
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_unschedulable, was_assigned
 from flota.specs.rollout.status import COMMAND_WAITS
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import was_stopped_with_its_service
+from flota.specs.task_states import RELEASE_SLOT, is_terminal
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig

@@ -1,24 +1,24 @@
-"""Runs a release command or an awaited job again after a recovery (flota/specs/reruns.py). Pure.
+"""Runs a release command or an awaited job again after a recovery (flota/specs/stacks/reruns.py). Pure.
 
 The version has passed its gate before, so a failure neither pauses nor rolls back anything: the service starts.
 """
 
 import copy
 
-from flota.manager.changes import Group
-from flota.manager.clock import seconds
-from flota.manager.operations.decision_log import UPDATE, note
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates.decision_log import UPDATE, note
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.rollout import dependencies, release_command
 from flota.manager.orchestrator.update.verdicts import is_overdue
 from flota.manager.store import ReadTables
-from flota.model.task_states import RELEASE_SLOT
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
-from flota.specs.reruns import is_pending, rerun_of
 from flota.specs.rollout.slots import Goal, is_met, survey
 from flota.specs.rollout.status import FAILURES
 from flota.specs.services.hooks import has_release_task
 from flota.specs.services.service_tasks import is_job, reason, was_stopped_with_its_service
+from flota.specs.stacks.reruns import is_pending, rerun_of
+from flota.specs.task_states import RELEASE_SLOT
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.types_pb2 import TaskState

@@ -9,10 +9,10 @@ import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from flota.model.task_states import is_wanted
 from flota.specs.rollout.lifecycle import is_unschedulable
 from flota.specs.rollout.monitoring import Result, monitor
 from flota.specs.rollout.updates import monitor_of
+from flota.specs.task_states import is_wanted
 from flota.v1.objects_pb2 import Service, Task
 
 # After one move succeeds, other moves may start without waiting for this many seconds plus the monitor time.

@@ -3,20 +3,20 @@
 from collections.abc import Iterator
 from itertools import chain
 
-from flota.manager.availability import awaits_reboot
 from flota.manager.eligibility.demand import followed_volumes, host_ports
 from flota.manager.eligibility.eligibility import why_excluded
 from flota.manager.homes.placement import image_volumes
 from flota.manager.homes.placement.homes import binding_homes, bindings
 from flota.manager.orchestrator.model.tasks import is_active, must_leave
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
+from flota.manager.reports.availability import awaits_reboot
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_replica
-from flota.model.volumes.volume_moves import outlasts_drain
 from flota.specs.constraints import affinities_of
 from flota.specs.defaults import mode_of
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, is_started_and_wanted
+from flota.specs.task_states import is_replica
 from flota.specs.volumes import writers
+from flota.specs.volumes.volume_moves import outlasts_drain
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy
 

@@ -9,15 +9,14 @@ has stopped. With start-first, it runs on trial, and may take over once it has s
 
 from collections.abc import Collection, Iterable
 
-from flota.manager.changes import Group
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.homes.placement import image_volumes
-from flota.manager.operations.decision_log import MOVE, UPDATE, short
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates.decision_log import MOVE, UPDATE, short
 from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.tasks import is_gone, is_shutting_down, with_desired_state, with_traffic
 from flota.manager.orchestrator.supervision.restart import link_replacement
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
-from flota.model.task_states import is_terminal
 from flota.specs.rollout.lifecycle import (
     is_desired_to_run,
     is_started_and_wanted,
@@ -29,6 +28,7 @@ from flota.specs.rollout.monitoring import ran_since, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.services.task_images import images_of
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 

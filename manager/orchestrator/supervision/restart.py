@@ -15,12 +15,11 @@ Based on SwarmKit's manager/orchestrator/restart, which also counts drains and l
 import math
 from collections.abc import Callable, Iterable, Sequence
 
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.orchestrator.model.tasks import is_gone
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import may_have_started
-from flota.model.task_states import is_presumed_lost, is_terminal, is_wanted, short_name
 from flota.specs.defaults import STOP_GRACE_SECONDS
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import (
     ended_by_itself,
     is_desired_to_run,
@@ -31,6 +30,7 @@ from flota.specs.rollout.lifecycle import (
 from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_scheduled
+from flota.specs.task_states import is_presumed_lost, is_terminal, is_wanted, short_name
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import RestartPolicy, TaskState

@@ -7,12 +7,11 @@ history. This module groups tasks into slots, replaces terminated tasks and star
 
 from collections.abc import Iterable
 
-from flota.manager.availability import is_restarting
-from flota.manager.changes import Group
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.placement import image_volumes
-from flota.manager.operations.decision_log import ORCHESTRATOR, RESTART, short
-from flota.manager.operations.update_status import has_failed
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates.decision_log import ORCHESTRATOR, RESTART, short
+from flota.manager.operations.updates.update_status import has_failed
 from flota.manager.orchestrator.model.decisions import Decision, Key, MayStop, Slot, World
 from flota.manager.orchestrator.model.task_version import awaits_gate, version_for
 from flota.manager.orchestrator.model.tasks import (
@@ -38,7 +37,7 @@ from flota.manager.orchestrator.supervision.restart import (
     waits,
     why_ended,
 )
-from flota.model.task_states import is_presumed_lost, is_replica, is_terminal
+from flota.manager.reports.availability import is_restarting
 from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
@@ -58,6 +57,7 @@ from flota.specs.services.service_tasks import (
     was_stopped_with_its_service,
 )
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.specs.volumes.writers import written_mounts
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateStatus

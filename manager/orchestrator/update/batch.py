@@ -10,10 +10,10 @@ resource that the new task needs, such as a host port. No old task stops before 
 
 from functools import cached_property
 
-from flota.manager.changes import Group
-from flota.manager.clock import seconds
-from flota.manager.operations import update_status
-from flota.manager.operations.decision_log import UPDATE, short
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates import update_status
+from flota.manager.operations.updates.decision_log import UPDATE, short
 from flota.manager.orchestrator.model.decisions import Key, Slot
 from flota.manager.orchestrator.model.tasks import is_gone
 from flota.manager.orchestrator.moves.relocation import pair_of

@@ -4,9 +4,9 @@ An update completes only if no slot has kept the old version and the new version
 rollback is always paused (model/update_plan.py).
 """
 
-from flota.manager.clock import seconds
-from flota.manager.operations import update_status
-from flota.manager.operations.update_status import TASK_FAILED, Cause
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.updates import update_status
+from flota.manager.operations.updates.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.model.decisions import Slot
 from flota.manager.orchestrator.model.update_failure import fail_update
 from flota.manager.orchestrator.update.failure_messages import in_words

@@ -2,15 +2,14 @@
 
 from collections.abc import Iterable
 
-from flota.manager.availability import is_given_up
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.supervision.restart import why_ended
 from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, deadline_of
-from flota.model.task_states import is_replica, is_terminal, is_wanted, short_name
-from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
+from flota.manager.reports.availability import is_given_up
+from flota.specs.access.ownership import STACK
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import (
     Phase,
     awaits_ports,
@@ -26,6 +25,7 @@ from flota.specs.rollout.slots import RUN_ONCE, closed_ports_text, name_of
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import may_end, place_of, reason
 from flota.specs.syntax.units import NANO, format_duration
+from flota.specs.task_states import is_replica, is_terminal, is_wanted, short_name
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig
 

@@ -7,15 +7,15 @@ not exist. Unreachable nodes are not waited for.
 
 from collections.abc import Iterable
 
-from flota.manager.availability import is_restarting
-from flota.manager.clock import seconds
-from flota.manager.operations.update_status import is_under_way
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.updates.update_status import is_under_way
 from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.tasks import must_leave
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.supervision.replacement import awaits_images, is_prepared
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.verdicts import is_overdue
+from flota.manager.reports.availability import is_restarting
 from flota.manager.store import ReadTables
 from flota.specs.constraints import placement_selects
 from flota.specs.rollout.lifecycle import is_started_and_wanted

@@ -14,12 +14,12 @@ from flota.manager.orchestrator.supervision import replacement
 from flota.manager.orchestrator.update import quorum
 from flota.manager.orchestrator.update.prefetch import Prefetch
 from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, is_skippable, is_stranded, judge, usual_run
-from flota.model.task_states import is_wanted
 from flota.specs.rollout.lifecycle import is_started_and_healthy, is_unschedulable
 from flota.specs.rollout.monitoring import ran_since
 from flota.specs.services.quorums import has_members
 from flota.specs.services.service_tasks import ended_as_expected
 from flota.specs.syntax.wait_for_ports import declared_ports
+from flota.specs.task_states import is_wanted
 from flota.specs.volumes.writers import data_mounts, is_on_server
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig

@@ -5,15 +5,15 @@ A new task may start only once it has found a peer, so waiting for it would keep
 
 from collections.abc import Iterable
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.orchestrator.model.decisions import Decision, Slot, World
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.update.verdicts import may_have_exited_by_design
-from flota.model.networks.listening_ports import has_open_target
-from flota.model.task_states import is_terminal
+from flota.specs.networks.listening_ports import has_open_target
 from flota.specs.rollout.lifecycle import Phase, awaits_ports, classify, is_last_resort, is_started_and_healthy
 from flota.specs.rollout.monitoring import is_crash_looping, launched_at, ran_since, stopped_at
 from flota.specs.rollout.serving import runs_without_serving
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Service, Task
 
 # Seconds in which a replica that fails during an update may come back with its own version.

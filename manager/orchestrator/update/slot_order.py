@@ -5,11 +5,11 @@ A newer spec therefore first takes over the slots that a superseded update was c
 
 from typing import NamedTuple
 
-from flota.manager.availability import availability
 from flota.manager.orchestrator.model.decisions import Slot, World
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.supervision.slots import has_ended
 from flota.manager.orchestrator.update.verdicts import is_unproven
+from flota.manager.reports.availability import availability
 from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_wanted
 from flota.specs.services.restart_policy import STABLE_AFTER

@@ -3,21 +3,21 @@
 import math
 from dataclasses import dataclass
 
-from flota.manager.clock import seconds
-from flota.manager.operations.update_status import Cause, is_under_way
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.updates.update_status import Cause, is_under_way
 from flota.manager.orchestrator.model.decisions import Slot, World
 from flota.manager.orchestrator.model.tasks import is_node_ready
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable
 from flota.manager.store import tasks_of
-from flota.model.task_states import ORCHESTRATED
 from flota.specs.constraints import placement_selects
 from flota.specs.defaults import mode_of
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_healthy
 from flota.specs.rollout.monitoring import stopped_at
 from flota.specs.services.quorums import has_members
+from flota.specs.task_states import ORCHESTRATED
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import Dependency, RolloutCause, UpdateStatus
 

@@ -14,10 +14,10 @@ Based on SwarmKit's manager/orchestrator/update.
 
 import copy
 
-from flota.manager.changes import Group
-from flota.manager.clock import seconds
-from flota.manager.operations import gate_status, update_status
-from flota.manager.operations.decision_log import short
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates import gate_status, update_status
+from flota.manager.operations.updates.decision_log import short
 from flota.manager.orchestrator.model.decisions import Decision, Key, Slot, World
 from flota.manager.orchestrator.moves.relocation import pair_of
 from flota.manager.orchestrator.supervision import replacement
@@ -28,8 +28,8 @@ from flota.manager.orchestrator.update.batch import Batch
 from flota.manager.orchestrator.update.progress import Progress, up_to_date_task
 from flota.manager.orchestrator.update.stalls import stall_of
 from flota.manager.orchestrator.update.verdicts import Outcome, is_overdue
-from flota.model.task_states import is_terminal
 from flota.specs.rollout.updates import is_open
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cache
 
-from flota.manager.availability import is_given_up
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.placement import maintenance
 from flota.manager.homes.placement.homes import homes_of
 from flota.manager.orchestrator.model.decisions import Decision, Slot, World
@@ -23,8 +22,7 @@ from flota.manager.orchestrator.model.tasks import is_node_ready, must_leave
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after
 from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
-from flota.model.task_states import is_presumed_lost, is_replica, is_terminal, is_wanted
-from flota.model.volumes.volume_moves import is_moving
+from flota.manager.reports.availability import is_given_up
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.rollout.lifecycle import (
     Phase,
@@ -45,6 +43,8 @@ from flota.specs.rollout.serving import (
 from flota.specs.rollout.updates import is_open, is_rolling_back
 from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import ended_as_expected, is_outdated
+from flota.specs.task_states import is_presumed_lost, is_replica, is_terminal, is_wanted
+from flota.specs.volumes.volume_moves import is_moving
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
 from flota.v1.types_pb2 import TaskState
 

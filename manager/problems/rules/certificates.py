@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.acme.expiry import Listed, listed
 from flota.manager.problems.model import (
     ADVICE,
@@ -20,12 +20,12 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
-from flota.model.command_lines import shell_words
-from flota.model.routes.reverse_proxy import retry_advice
 from flota.rpc.auth.site_certificates import Summary, warning_time, wildcard_of
-from flota.specs.dashboard import as_service, host_of
-from flota.specs.fixes import offer
-from flota.specs.node_names import node_name
+from flota.specs.access.dashboard import as_service, host_of
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import offer
+from flota.specs.nodes.node_names import node_name
+from flota.specs.routing.reverse_proxy import retry_advice
 from flota.v1.objects_pb2 import Node, Service
 
 _USER_WARNING = 14 * 86400

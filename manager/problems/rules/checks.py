@@ -1,7 +1,7 @@
 """Problems of the monitoring itself."""
 
 from flota.manager.problems.model import ADVICE, SWARM, WARNING, Code, Findings, View, whole_swarm
-from flota.specs.notifications import is_heartbeat
+from flota.specs.messages.notifications import is_heartbeat
 from flota.v1.problems_pb2 import Problem
 
 CHECK_FAILED = Code(

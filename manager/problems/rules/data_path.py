@@ -1,14 +1,14 @@
 """Paths between nodes and load balancers that lose traffic, as the nodes' probes find them (overlay/probing/)."""
 
 from flota.base import conditions
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, whole_swarm
 from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
-from flota.model.command_lines import shell_words
-from flota.model.task_states import is_terminal
-from flota.specs.fixes import Fix, offer
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_down
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Node, NodeCondition, Service
 from flota.v1.types_pb2 import NodeState
 

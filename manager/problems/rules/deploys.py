@@ -1,14 +1,14 @@
 """Reports failed or paused service updates and deploys from git."""
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, each_service, whole_swarm
-from flota.model.command_lines import shell_words
-from flota.specs import stack_releases
-from flota.specs.fixes import Fix, joined, offer
-from flota.specs.git_sync import short
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, joined, offer
 from flota.specs.rollout.updates import is_paused, is_rolled_back, is_rolling_back, is_under_way, ways_out
-from flota.specs.stack_releases import sync_remedy
+from flota.specs.stacks import stack_releases
+from flota.specs.stacks.git_sync import short
+from flota.specs.stacks.stack_releases import sync_remedy
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import Release
 

@@ -1,12 +1,12 @@
 """The problem of a volume whose disk has failed a write."""
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.states import failed_writes, lineages
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, utc, whole_swarm
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.commands import acceptance
-from flota.model.command_lines import shell_words
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.kept_names import original_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.problems_pb2 import Problem

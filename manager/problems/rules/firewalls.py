@@ -6,15 +6,15 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from flota.manager.problems.model import ADVICE, AsyncFindings, Code, View, each, whole_swarm
 from flota.manager.problems.rules.host_conflicts import port_conflicts_of, with_host_ports
 from flota.manager.store import Store, tasks_of
-from flota.model.command_lines import shell_words
-from flota.model.networks.port_ranges import PortRange
-from flota.model.routes.reverse_proxy import PORTS
-from flota.model.task_states import REPLICAS
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.problems import FIREWALL_BYPASSED_CODE, FIREWALL_CLOSED_CODE
 from flota.specs.networks.firewall_exemptions import exempt_owners
 from flota.specs.networks.firewalls import DeniedPorts, bypassing, closed, has_firewall, tcp_port, whole_ranges
 from flota.specs.networks.port_conflicts import ingress_ports
-from flota.specs.problems import FIREWALL_BYPASSED_CODE, FIREWALL_CLOSED_CODE
+from flota.specs.networks.port_ranges import PortRange
 from flota.specs.rollout.lifecycle import is_started_and_healthy
+from flota.specs.routing.reverse_proxy import PORTS
+from flota.specs.task_states import REPLICAS
 from flota.v1.objects_pb2 import Cluster, Node, Service
 from flota.v1.problems_pb2 import Problem
 

@@ -15,14 +15,13 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.store import Store, tasks_of
-from flota.model.command_lines import shell_words
-from flota.model.networks.address_ranges import Range, parsed
-from flota.model.networks.network_options import HOST, is_in_lan
-from flota.model.networks.node_ports import TCP
-from flota.model.networks.port_ranges import port_ranges, ports_at
-from flota.model.routes.reverse_proxy import PORTS
-from flota.model.task_states import REPLICAS
-from flota.specs.enum_names import word
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.enum_names import word
+from flota.specs.messages.problems import SUBNET_CONFLICT_CODE
+from flota.specs.networks.address_ranges import Range, parsed
+from flota.specs.networks.network_options import HOST, is_in_lan
+from flota.specs.networks.node_ports import TCP
 from flota.specs.networks.port_conflicts import (
     defers_ports,
     ingress_ports,
@@ -30,11 +29,12 @@ from flota.specs.networks.port_conflicts import (
     port_conflicts,
     short_list,
 )
+from flota.specs.networks.port_ranges import port_ranges, ports_at
 from flota.specs.networks.subnets import bridges_of, collisions, overlap, subnets_of
-from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
-from flota.specs.problems import SUBNET_CONFLICT_CODE
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_started_and_healthy
+from flota.specs.routing.reverse_proxy import PORTS
+from flota.specs.task_states import REPLICAS
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import NodeState, PortConfig

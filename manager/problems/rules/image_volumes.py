@@ -2,8 +2,8 @@
 
 from flota.manager.homes.placement import image_volumes
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_service
-from flota.model.command_lines import shell_words
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.rollout.lifecycle import is_unschedulable, runs_or_will_run
 from flota.specs.syntax.pairs import join_fields
 from flota.specs.volumes.image_volumes import is_disposable, mount_at

@@ -2,18 +2,18 @@
 
 from collections.abc import Sequence
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.orchestrator.rollout.dependencies import unmet_dependencies
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, each_service
 from flota.manager.problems.rules.deploys import can_go_back
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.command_lines import shell_words
-from flota.model.task_states import ORCHESTRATED, is_terminal
-from flota.specs.fixes import Fix, joined, offer
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, joined, offer
 from flota.specs.rollout.lifecycle import is_unschedulable
-from flota.specs.schedules import FAILURES, last_result, run_name, state_word
+from flota.specs.services.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.services.service_tasks import given_up, is_job, is_scheduled, reason
-from flota.specs.stack_releases import ways_out_of_failed_job
+from flota.specs.stacks.stack_releases import ways_out_of_failed_job
+from flota.specs.task_states import ORCHESTRATED, is_terminal
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.stack_pb2 import Release, Stack

@@ -5,22 +5,22 @@ An update completes without such a port if it is neither published nor routed, a
 
 from collections.abc import Sequence
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.orchestrator.readiness.earlier_listeners import dropped_ports, earlier_listeners, lasting_ports
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_service
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.ports import published_ports
 from flota.manager.problems.rules.routes import backends
 from flota.manager.store import tasks_of
-from flota.model.command_lines import shell_words
-from flota.model.networks.listening_ports import SHORT_TIMEOUT, reported_ports
-from flota.model.task_states import REPLICAS
-from flota.specs.fixes import Fix, offer
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
+from flota.specs.networks.listening_ports import SHORT_TIMEOUT, reported_ports
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, runs_or_will_run
 from flota.specs.services.service_tasks import is_another, is_idle, is_job
 from flota.specs.sort_keys import slot_order
 from flota.specs.syntax.wait_for_ports import NONE, ports_text
+from flota.specs.task_states import REPLICAS
 from flota.v1.objects_pb2 import EarlierListeners, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
 

@@ -12,15 +12,15 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.nodes import is_lost
-from flota.model.command_lines import shell_words
-from flota.specs.fixes import Fix, offer
-from flota.specs.manager_count import count_risk
-from flota.specs.node_names import node_name
-from flota.specs.problems import NO_LEADER_CODE, RESTORE_QUORUM
-from flota.specs.reboots import is_expected_back
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.problems import NO_LEADER_CODE, RESTORE_QUORUM
+from flota.specs.nodes.manager_count import count_risk
+from flota.specs.nodes.node_names import node_name
+from flota.specs.nodes.reboots import is_expected_back
 from flota.v1.types_pb2 import NodeRole, NodeState
 
-# No rule yields this code: managers and clients add it to their answers (`flota.specs.problems.no_leader`).
+# No rule yields this code: managers and clients add it to their answers (`flota.specs.messages.problems.no_leader`).
 NO_LEADER = Code(
     NO_LEADER_CODE,
     "swarm",

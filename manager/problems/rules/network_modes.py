@@ -14,8 +14,8 @@ from flota.manager.problems.model import (
     each_service,
     whole_swarm,
 )
-from flota.model.command_lines import shell_words
-from flota.specs.fixes import offer
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import offer
 from flota.specs.networks.shared_mode import LABEL, REMEDY, consequence
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StoredRevision

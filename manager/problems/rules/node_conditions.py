@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from flota.base import conditions
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_node
-from flota.model.command_lines import shell_words
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Node, NodeCondition
 from flota.v1.types_pb2 import NodeState
 

@@ -2,7 +2,7 @@
 
 from flota.base import conditions
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_node
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodePressure, NodeState
 

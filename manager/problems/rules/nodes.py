@@ -1,9 +1,8 @@
 """Node problems that the managers detect themselves, without a report from the node."""
 
 from flota.base.deadlines import PAUSE_AND_RECONNECT
-from flota.manager.availability import availability, is_overdue, is_refused
 from flota.manager.ca.service import certificate_end
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import (
     ADVICE,
     CRITICAL,
@@ -16,14 +15,15 @@ from flota.manager.problems.model import (
     utc,
     whole_swarm,
 )
-from flota.model.command_lines import shell_words
-from flota.model.features import OLDEST_RELEASE
-from flota.model.networks.node_addresses import node_address
-from flota.model.networks.node_reach import is_private
-from flota.specs.fixes import Fix, offer
-from flota.specs.node_identity import displaced_data, refused_clone, shared_hostname
-from flota.specs.node_names import node_name
-from flota.specs.reboots import is_expected_back
+from flota.manager.reports.availability import availability, is_overdue, is_refused
+from flota.specs.features import OLDEST_RELEASE
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
+from flota.specs.networks.node_addresses import node_address
+from flota.specs.networks.node_reach import is_private
+from flota.specs.nodes.node_identity import displaced_data, refused_clone, shared_hostname
+from flota.specs.nodes.node_names import node_name
+from flota.specs.nodes.reboots import is_expected_back
 from flota.specs.rollout.lifecycle import is_started_and_wanted
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState

@@ -1,10 +1,10 @@
 """Problems of notifiers and heartbeats."""
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, whole_swarm
-from flota.model.command_lines import shell_words
-from flota.specs.fixes import offer
-from flota.specs.notifications import is_heartbeat
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import offer
+from flota.specs.messages.notifications import is_heartbeat
 from flota.v1.notifications_pb2 import Notifier
 
 # A single failure is usually fixed by the next attempt.

@@ -5,11 +5,11 @@ This covers schedules, followed stacks and images, webhooks and notifiers.
 
 from flota.manager.access import delegations
 from flota.manager.access.delegations import Delegation
-from flota.manager.operations.notifiers import former_admin
+from flota.manager.operations.swarm.notifiers import former_admin
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, Findings, Subject, View, each, whole_swarm
-from flota.model.command_lines import shell_words
-from flota.specs.delegations import SCHEDULE, WEBHOOK
-from flota.specs.fixes import Fix, offer
+from flota.specs.access.delegations import SCHEDULE, WEBHOOK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
 from flota.v1.objects_pb2 import Service
 
 OWNER_LOST = Code(

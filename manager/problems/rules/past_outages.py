@@ -1,12 +1,12 @@
 """Outages that are over by the time a leader can report them."""
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import SWARM, WARNING, Code, Findings, View, each_service, utc, whole_swarm
 from flota.manager.problems.rules.nodes import DOWN
-from flota.model.command_lines import shell_words
-from flota.specs.fixes import offer
-from flota.specs.node_names import node_name
-from flota.specs.status_phrases import causes_of
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import offer
+from flota.specs.messages.status_phrases import causes_of
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Service
 

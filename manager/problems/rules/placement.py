@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from flota.manager.eligibility.affinity import broken_affinities
 from flota.manager.eligibility.eligibility import eligible_nodes
+from flota.manager.eligibility.quorums import apparent_quorums
 from flota.manager.orchestrator.moves.rebalance.movable import own_volume
 from flota.manager.orchestrator.moves.rebalance.plan import Goal, Move, Request, plan
 from flota.manager.problems.model import (
@@ -18,16 +19,15 @@ from flota.manager.problems.model import (
     each_service,
     whole_swarm,
 )
-from flota.manager.quorums import apparent_quorums
 from flota.manager.scheduler.node_snapshot import snapshot_of
-from flota.model.command_lines import shell_words
-from flota.model.task_states import is_replica, is_wanted
-from flota.specs.fixes import offer
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import offer
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_replica, is_wanted
 from flota.v1.objects_pb2 import Service
 
 CONCENTRATED = Code(

@@ -13,14 +13,14 @@ from flota.manager.problems.model import (
 )
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.store import tasks_of
-from flota.model.command_lines import shell_words
-from flota.model.networks.port_ranges import first_ports
-from flota.model.task_states import REPLICAS
-from flota.specs.fixes import offer
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import offer
+from flota.specs.networks.port_ranges import first_ports
 from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_warnings import about_open_ports
+from flota.specs.task_states import REPLICAS
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import PortConfig
 

@@ -5,8 +5,8 @@ by their code prefix, `protection-`.
 """
 
 from flota.manager.problems.model import ADVICE, SWARM, WARNING, AsyncFindings, Code, Findings, View, each, whole_swarm
-from flota.model.networks.node_reach import TUNNEL_PORT, is_hidden, is_inside
-from flota.specs.problems import PROTECTION
+from flota.specs.messages.problems import PROTECTION
+from flota.specs.networks.node_reach import TUNNEL_PORT, is_hidden, is_inside
 from flota.specs.volumes.writers import on_loss, written_alone
 
 _MAX_NAMES = 5

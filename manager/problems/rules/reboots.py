@@ -1,9 +1,9 @@
 """Problems of nodes that require a reboot, or whose reboot has failed."""
 
 from flota.manager.problems.model import ADVICE, CRITICAL, Code, Findings, View, each_node
-from flota.model.command_lines import shell_words
-from flota.specs.node_names import node_name
-from flota.specs.reboots import has_booted, is_pending
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
+from flota.specs.nodes.reboots import has_booted, is_pending
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.types_pb2 import NodeState

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 
 from flota.manager.ca.rotation import nodes_behind
 from flota.manager.controllers.stacks.history import revisions
-from flota.manager.operations.backup_targets import retired_passwords
-from flota.manager.operations.outdated_consumers import outdated_consumers
+from flota.manager.operations.secrets.outdated_consumers import outdated_consumers
+from flota.manager.operations.swarm.backup_targets import retired_passwords
 from flota.manager.problems.model import (
     ADVICE,
     SWARM,
@@ -20,8 +20,8 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.store.versions import table_of
-from flota.model.command_lines import shell_words
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.specs.versions import KINDS, File, full_name, name_of
 from flota.stacks.pruning import entry
 from flota.stacks.records import unpack

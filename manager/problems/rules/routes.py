@@ -3,9 +3,8 @@
 import re
 
 from flota.base.deadlines import PAUSE_AND_RECONNECT
-from flota.manager.availability import may_be_paused
 from flota.manager.controllers.floating_addresses.leases import fits
-from flota.manager.operations.routes import catalog_of, is_served_by_traefik, on_proxy_ports, takes_proxy_port
+from flota.manager.operations.admission.routes import catalog_of, is_served_by_traefik, on_proxy_ports, takes_proxy_port
 from flota.manager.problems.model import (
     CRITICAL,
     SWARM,
@@ -21,18 +20,19 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.deploys import failed_update_id
-from flota.model.command_lines import shell_words
-from flota.model.routes.reverse_proxy import DASHBOARD, PORTS, place_of
-from flota.model.task_states import is_replica, is_wanted
+from flota.manager.reports.availability import may_be_paused
+from flota.specs.access.dashboard import as_service, host_of
 from flota.specs.constraints import node_fits
-from flota.specs.dashboard import as_service, host_of
-from flota.specs.fixes import offer
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import offer
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
+from flota.specs.routing.reverse_proxy import DASHBOARD, PORTS, place_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job
+from flota.specs.task_states import is_replica, is_wanted
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState
 

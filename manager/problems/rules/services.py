@@ -4,22 +4,21 @@ import math
 from collections.abc import Sequence
 from itertools import islice
 
-from flota.manager.availability import may_be_paused
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.placement import maintenance
-from flota.manager.operations.statuses import status_of
-from flota.manager.operations.update_status import is_under_way
+from flota.manager.operations.services.statuses import status_of
+from flota.manager.operations.updates.update_status import is_under_way
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.problems.model import ADVICE, CRITICAL, WARNING, Code, Findings, View, each_service
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.nodes import DOWN
+from flota.manager.reports.availability import may_be_paused
 from flota.manager.store import tasks_of
-from flota.model.command_lines import shell_words
-from flota.model.networks.listening_ports import SHORT_TIMEOUT, exposed_ports, has_open_target
-from flota.model.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
-from flota.specs.fixes import Fix, offer
-from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
+from flota.specs.networks.listening_ports import SHORT_TIMEOUT, exposed_ports, has_open_target
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import (
     Phase,
     classify,
@@ -44,6 +43,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
 from flota.specs.volumes.writers import is_global, is_only_writer, is_slot_storage, is_written_storage
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate

@@ -2,7 +2,7 @@
 
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, each_service, whole_swarm
 from flota.manager.store.versions import secret_in_effect
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import (

@@ -2,10 +2,9 @@
 
 import math
 
-from flota.manager.availability import availability
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.stacks import running_jobs
-from flota.manager.operations.update_status import is_under_way
+from flota.manager.operations.updates.update_status import is_under_way
 from flota.manager.orchestrator.rollout.results import rollout_of
 from flota.manager.problems.model import (
     ADVICE,
@@ -22,20 +21,21 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.manager.problems.rules.deploys import can_go_back, releasing_stack
+from flota.manager.reports.availability import availability
 from flota.manager.store import tasks_of
-from flota.model.command_lines import shell_words
-from flota.model.task_states import ORCHESTRATED, is_release, is_terminal, is_wanted
-from flota.model.volumes.volume_moves import is_moving
-from flota.specs import stack_releases
-from flota.specs.fixes import Fix, offer
-from flota.specs.node_names import node_name
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_slow_to_listen
 from flota.specs.rollout.port_hints import port_hint
 from flota.specs.rollout.slots import name_of, way_back
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.service_tasks import is_job
-from flota.specs.stack_releases import is_active, yields_to_commit
+from flota.specs.stacks import stack_releases
+from flota.specs.stacks.stack_releases import is_active, yields_to_commit
+from flota.specs.task_states import ORCHESTRATED, is_release, is_terminal, is_wanted
+from flota.specs.volumes.volume_moves import is_moving
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
 from flota.v1.stack_pb2 import Release

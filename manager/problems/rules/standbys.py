@@ -4,9 +4,9 @@ from flota.manager.dispatcher.images.service_copies import standbys
 from flota.manager.eligibility.eligibility import next_task, why_excluded
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, whole_swarm
 from flota.manager.volumes.copies.plan import groups, is_ready
-from flota.model.command_lines import shell_words
-from flota.specs.fixes import Fix, offer
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.copies import is_copied
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.problems_pb2 import Problem

@@ -6,8 +6,8 @@ worker/cluster/take_overs.py reports Docker's side.
 from flota.base import conditions
 from flota.integrations.take_over_journal import LAST_COPY
 from flota.manager.problems.model import CRITICAL, Code, Findings, View, each_node
-from flota.model.command_lines import shell_words
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 

@@ -6,7 +6,7 @@ from flota.manager.access.permissions import stack_of
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, Subject, View, each, whole_swarm
 from flota.manager.problems.rules.deploys import VARIABLE_UNSET
-from flota.model.command_lines import shell_words
+from flota.specs.messages.command_lines import shell_words
 from flota.stacks.records import unpack
 from flota.stacks.unapplied import REMEDIES, VARIABLE, kind_of
 from flota.v1.stack_pb2 import StackRevision

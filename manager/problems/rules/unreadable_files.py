@@ -3,13 +3,13 @@
 import os
 from collections.abc import Iterator
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.states import lineages
 from flota.manager.problems.model import CRITICAL, Code, Findings, View, each_node, utc
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.copies import plan, promotion
-from flota.model.command_lines import shell_words
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.types_pb2 import NodeState, Volume
 

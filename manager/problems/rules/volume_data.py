@@ -9,9 +9,9 @@ from flota.manager.homes.states import lineages
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away, lost_after
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
 from flota.manager.problems.rules.image_volumes import how_to_mount
-from flota.model.command_lines import shell_words
-from flota.specs.fixes import Fix, offer
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import Fix, offer
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_down, runs_or_will_run
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job

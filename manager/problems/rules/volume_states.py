@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.states import lineages
 from flota.manager.problems.model import (
     ADVICE,
@@ -21,11 +21,11 @@ from flota.manager.problems.rules.failed_writes import WRITE_FAILED, is_needed_t
 from flota.manager.problems.rules.volumes import volume_subject
 from flota.manager.volumes.copies.kept_states import is_kept
 from flota.manager.volumes.copies.plan import is_ready
-from flota.model.command_lines import shell_words
-from flota.model.volumes.volume_labels import SAVED_PATH
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.kept_names import is_diverged, original_of, service_of_saved
+from flota.specs.volumes.volume_labels import SAVED_PATH
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import Volume
 

@@ -23,10 +23,9 @@ from flota.manager.problems.model import (
 from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
-from flota.model.command_lines import shell_words
-from flota.model.volumes.volume_moves import is_unfinished
-from flota.specs.fixes import offer
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.fixes import offer
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import TEMPLATE
 from flota.specs.syntax.pairs import join_fields
@@ -34,6 +33,7 @@ from flota.specs.volumes import backup_status
 from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
 from flota.specs.volumes.copies import is_copied
+from flota.specs.volumes.volume_moves import is_unfinished
 from flota.specs.volumes.writers import lasting_volumes, may_be_local, written_alone
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove

@@ -16,7 +16,7 @@ from flota.manager.homes.states import lineages
 from flota.manager.homes.states.reports import wait_for_report
 from flota.manager.nodecalls.calls import only
 from flota.manager.operations import Operations
-from flota.manager.operations.backup_targets import find_target, remove_target, repository_of
+from flota.manager.operations.swarm.backup_targets import find_target, remove_target, repository_of
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.backups import in_place, ownership
 from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
@@ -25,11 +25,11 @@ from flota.manager.volumes.backups.passwords import store_target
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
 from flota.manager.volumes.backups.series import on_request, planned, running_task
 from flota.manager.volumes.copies.plan import is_ready, why_no_failover
-from flota.model.command_lines import shell_words
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import BadValue, SpecError
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import check_mount
 from flota.specs.volumes.backup_paths import normalized

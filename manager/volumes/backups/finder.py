@@ -10,7 +10,7 @@ from flota.integrations.restic.snapshots import choose, unreadable_text
 from flota.manager.homes.placement import homes
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import lineages
-from flota.manager.operations.backup_targets import repository_of
+from flota.manager.operations.swarm.backup_targets import repository_of
 from flota.manager.store import ReadTables, StoreError, Transaction
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.backups.statuses import MAX_UNREADABLE

@@ -19,7 +19,7 @@ from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.image_names import local_references
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, SaveVolumeRequest
 from flota.v1.local_pb2 import SaveImageMessage, SaveImageRequest

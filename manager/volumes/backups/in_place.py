@@ -17,7 +17,7 @@ from google.protobuf.empty_pb2 import Empty
 from flota.manager.homes.placement import home_writes, homes
 from flota.manager.homes.states import lineages
 from flota.manager.homes.states.reports import wait_for_report
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store, Transaction, WatchClosed
 from flota.manager.volumes.backups import ownership
 from flota.manager.volumes.backups.finder import Finder, restore_request, services_of
@@ -25,14 +25,14 @@ from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.handover.groups import Group, groups_on
 from flota.manager.volumes.handover.readers import is_global_reader, replace_readers
 from flota.manager.volumes.handover.writers import replace_tasks
-from flota.model.command_lines import shell_words
-from flota.model.ids import new_id
-from flota.model.task_states import is_terminal
-from flota.model.volumes.volume_moves import is_unfinished
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
-from flota.specs.node_names import node_name
+from flota.specs.ids import new_id
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.specs.recovery import is_isolated
 from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.task_states import is_terminal
+from flota.specs.volumes.volume_moves import is_unfinished
 from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeRestore
 

@@ -22,11 +22,11 @@ from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.snapshots import unreadable_text
 from flota.integrations.restic.upkeep import tend
-from flota.manager.clock import Clock, timestamp
+from flota.manager.clocks.clock import Clock, timestamp
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import lineages
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.operations.backup_targets import find_target, repository_of
+from flota.manager.operations.swarm.backup_targets import find_target, repository_of
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.manager.volumes.backups import statuses, swarm_history, verification
 from flota.manager.volumes.backups.images import ImageBackups

@@ -9,8 +9,8 @@ from dataclasses import replace
 from weakref import WeakValueDictionary
 
 from flota.base.fairness import FairLimiter
-from flota.manager.clock import seconds
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.clocks.clock import seconds
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.store import Event, StoreError, Transaction
 from flota.manager.volumes.backups import statuses
 from flota.manager.volumes.backups.jobs import BackupJobs, Cause

@@ -6,9 +6,9 @@ from flota.manager.access.permissions import is_shared_with, known_stacks, stack
 from flota.manager.homes.states.lineages import reported
 from flota.manager.store import ReadTables
 from flota.manager.volumes.backups.series import is_share
-from flota.model.stack_names import covers, stack_by_prefix
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.stacks.stack_names import covers, stack_by_prefix
 from flota.specs.volumes.lineage import created_at_of
 from flota.v1.backups_pb2 import BackupSnapshot
 from flota.v1.objects_pb2 import Service

@@ -13,7 +13,7 @@ from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.filters import first_refusal
 from flota.manager.homes.placement.homes import mounting
 from flota.manager.nodecalls.calls import only
-from flota.manager.operations.backup_targets import find_target, repository_of
+from flota.manager.operations.swarm.backup_targets import find_target, repository_of
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.backups import ownership, statuses, verification
@@ -23,7 +23,7 @@ from flota.manager.volumes.backups.series import Series, planned
 from flota.manager.volumes.copies import plan
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.specs.defaults import MONITOR_SECONDS
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_images import for_node
 from flota.specs.services.task_templates import example_task, expand

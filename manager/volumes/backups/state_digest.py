@@ -9,11 +9,11 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from flota.manager.clocks.time_slicing import go_through
 from flota.manager.store import Store
-from flota.manager.time_slicing import go_through
-from flota.model.task_states import is_terminal
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.services.service_tasks import is_job, is_scheduled
+from flota.specs.task_states import is_terminal
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Cluster, Node, Service, VolumeHome
 

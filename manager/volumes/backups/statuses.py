@@ -5,10 +5,10 @@ import math
 from collections.abc import Iterable
 
 from flota.base.backoff import doubled
-from flota.manager.clock import MAX_SKEW, seconds, timestamp
+from flota.manager.clocks.clock import MAX_SKEW, seconds, timestamp
 from flota.manager.volumes.backups.series import Series
-from flota.model.error_reasons import Reason, reason_from_text
-from flota.specs.cron import parse_cron
+from flota.specs.messages.error_reasons import Reason, reason_from_text
+from flota.specs.services.cron import parse_cron
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.backup_status import has_shrunk
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, BackupStatus, BackupTarget

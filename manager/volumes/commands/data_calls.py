@@ -12,7 +12,7 @@ from flota.base.processes.own_memory import reusing_large_blocks
 from flota.manager.access.permissions import is_admin, needs_role
 from flota.manager.access.privileged_settings import holds
 from flota.manager.access.volume_rights import admit_volume, check_own_files
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.homes.placement.users import mounts_of
 from flota.manager.homes.states import lineages
 from flota.manager.homes.states.reports import wait_for_report
@@ -20,9 +20,9 @@ from flota.manager.nodecalls.calls import NodeCalls, only
 from flota.manager.store import Store
 from flota.manager.volumes.backups import in_place
 from flota.manager.volumes.commands import data_nodes
-from flota.model.ids import new_id
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.ids import new_id
 from flota.v1.local_pb2 import CreateVolumeRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.volume_data_pb2 import (

@@ -1,16 +1,16 @@
 """Chooses the node of a volume's import or export. Pure. Raises NotFound, FailedPrecondition."""
 
-from flota.manager.availability import availability
 from flota.manager.eligibility.eligibility import eligible_nodes
 from flota.manager.homes.placement import homes
 from flota.manager.homes.placement.users import is_written_alone, services_naming
 from flota.manager.homes.states import lineages
+from flota.manager.reports.availability import availability
 from flota.manager.store import ReadTables
-from flota.model.command_lines import shell_words
-from flota.model.volumes.volume_moves import is_unfinished
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.specs.node_names import node_name
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import example_task
+from flota.specs.volumes.volume_moves import is_unfinished
 from flota.v1.objects_pb2 import Node, Service, VolumeHome
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 from flota.v1.volume_data_pb2 import ImportStart

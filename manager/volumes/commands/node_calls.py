@@ -9,10 +9,10 @@ from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.volumes.commands import acceptance
 from flota.manager.volumes.commands.data_calls import DataCalls
 from flota.manager.volumes.commands.stack_data import StackData
-from flota.model.stack_names import covers, is_prefix
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.stacks.stack_names import covers, is_prefix
 from flota.v1 import volumes_pb2_grpc
 from flota.v1.local_pb2 import (
     CreateVolumeResponse,

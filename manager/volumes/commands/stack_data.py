@@ -15,13 +15,13 @@ from flota.manager.homes.states.reports import wait_for_report
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.in_use import described, of_services, uses_of
 from flota.manager.store import Store
-from flota.model.command_lines import shell_words
-from flota.model.ids import ID_LENGTH
-from flota.model.stack_names import stack_by_prefix
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
-from flota.specs.node_names import node_name
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
+from flota.specs.ids import ID_LENGTH
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.nodes.node_names import node_name
+from flota.specs.stacks.stack_names import stack_by_prefix
 from flota.specs.versions import full_name, name_of
 from flota.specs.volumes.kept_names import service_of_saved
 from flota.stacks.versions import is_generated

@@ -7,16 +7,16 @@ or the duplicate takes the space that the cycle needs.
 from collections.abc import Iterable
 from contextlib import suppress
 
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
 from flota.manager.homes.states import lineages
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.model.volumes.volume_moves import MOVE_SERIALS, is_unfinished, recorded_serial
 from flota.rpc.errors import FlotaError
-from flota.specs.status_phrases import is_full_holder
+from flota.specs.messages.status_phrases import is_full_holder
 from flota.specs.volumes.states import compare_directories
+from flota.specs.volumes.volume_moves import MOVE_SERIALS, is_unfinished, recorded_serial
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeMove
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 

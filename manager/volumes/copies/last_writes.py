@@ -8,7 +8,7 @@ from functools import partial
 
 import structlog
 
-from flota.manager.clock import Clock, timestamp
+from flota.manager.clocks.clock import Clock, timestamp
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Store, Transaction
 from flota.manager.volumes.copies import plan, surveys
@@ -17,11 +17,11 @@ from flota.manager.volumes.copies.promotion import Promotion, current, why_no_st
 from flota.manager.volumes.copies.rediscovery import common_serial
 from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.handover.transfers import STALL_LIMIT, last_pass
-from flota.model.volumes.volume_moves import MOVE_SERIALS, newest_state
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import compare, compare_directories, is_before_copy, lacks, of_sync_cycle
+from flota.specs.volumes.volume_moves import MOVE_SERIALS, newest_state
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 

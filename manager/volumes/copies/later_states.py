@@ -7,17 +7,17 @@ Only what the nodes read beside their data is compared, because the store may ha
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.homes.states import lineages
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes.copies import kept_states, plan, promotion, restored_nodes, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.rediscovery import common_serial
-from flota.model.volumes.volume_moves import is_unfinished, recorded_serial
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.states import needs_choice, newest_first, of_directory
+from flota.specs.volumes.volume_moves import is_unfinished, recorded_serial
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 

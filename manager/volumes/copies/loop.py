@@ -11,17 +11,17 @@ from random import Random
 
 import structlog
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.homes.states import lineages
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
 from flota.manager.volumes.copies import last_writes, later_states, plan, promotion, rediscovery, restored_nodes
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.manager.volumes.handover.groups import group_of
-from flota.model.command_lines import shell_words
 from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.volume_copies_pb2 import TransferProgress

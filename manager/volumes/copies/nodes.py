@@ -11,9 +11,9 @@ from flota.manager.nodecalls import NodeCalls
 from flota.manager.volumes.handover.free_space import transfer_shortage
 from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.handover.transfers import Pass, error_of, next_answer, only, transfer
-from flota.model.error_reasons import Reason
-from flota.model.volumes.volume_moves import MOVE_SERIALS, newest_state
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.volumes.volume_moves import MOVE_SERIALS, newest_state
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import WriteFailure
 from flota.v1.volume_rounds_pb2 import (

@@ -5,13 +5,13 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from flota.manager.clock import seconds, timestamp
+from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.eligibility.eligibility import next_task, selection_of, why_excluded
 from flota.manager.homes.placement.homes import mounting, own_home
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Transaction
-from flota.model.task_states import template_slot
 from flota.specs.services.task_templates import example_task, expand
+from flota.specs.task_states import template_slot
 from flota.specs.volumes.copies import every, is_copied
 from flota.specs.volumes.states import newest_first, of_sync_cycle
 from flota.specs.volumes.writers import is_global

@@ -9,20 +9,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
 
-from flota.manager.availability import is_restarting, runs_without_daemon
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.placement.homes import mounting
 from flota.manager.homes.states import lineages
+from flota.manager.reports.availability import is_restarting, runs_without_daemon
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.handover.commit import hand_over
 from flota.manager.volumes.handover.groups import group_of
 from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.leases import rules as leases
-from flota.model.command_lines import shell_words
-from flota.model.task_states import is_terminal, task_name
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import is_terminal, task_name
 from flota.specs.volumes.copies import every, lease_of
 from flota.specs.volumes.states import compare, of_sync_cycle
 from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome

@@ -8,7 +8,7 @@ from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.kept_names import service_of_saved
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import compare_directories

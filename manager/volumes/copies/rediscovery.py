@@ -8,7 +8,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer

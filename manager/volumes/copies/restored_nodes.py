@@ -7,17 +7,17 @@ another state than the one that a promotion would ask for.
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Store, Transaction
 from flota.manager.volumes.copies import plan, surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.rediscovery import common_serial, has_serial
-from flota.model.volumes.volume_moves import MOVE_SERIALS, is_unfinished
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import Order, compare, compare_directories, of_sync_cycle
+from flota.specs.volumes.volume_moves import MOVE_SERIALS, is_unfinished
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import OnLoss
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse

@@ -3,13 +3,13 @@
 from collections.abc import Callable
 from typing import Any
 
-from flota.manager.clock import Clock, timestamp
+from flota.manager.clocks.clock import Clock, timestamp
 from flota.manager.homes.states import lineages
 from flota.manager.store import Store, Transaction
 from flota.manager.volumes.copies import plan, promotion, restored_nodes
 from flota.manager.volumes.copies.loop import Copies
-from flota.model.volumes.volume_moves import is_unfinished
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.volumes.volume_moves import is_unfinished
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.volume_copies_pb2 import (
     ListHomesRequest,

@@ -10,7 +10,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.rpc.errors import FlotaError
-from flota.specs.node_names import node_name
+from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.states import Order, compare_directories
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse

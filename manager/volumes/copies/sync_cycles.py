@@ -10,16 +10,16 @@ import structlog
 
 from flota.base.background import cancel, until_any_set
 from flota.base.backoff import doubled
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
 from flota.manager.store import Store, StoreError
 from flota.manager.volumes.copies import plan, restored_nodes
 from flota.manager.volumes.copies.kept_states import with_kept_states
 from flota.manager.volumes.copies.nodes import CopyNodes, Link
 from flota.manager.volumes.handover.attempts import Attempts
 from flota.manager.volumes.handover.faults import faults_of, is_lack_of_space, is_refusal
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.copies import every, pause
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.objects_pb2 import Node
 from flota.v1.volume_copies_pb2 import TransferProgress
 from flota.v1.volume_transfers_pb2 import PassProgress

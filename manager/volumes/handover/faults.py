@@ -1,7 +1,7 @@
 """Tells the failures of a transfer apart, by their codes. Pure."""
 
-from flota.model.error_reasons import Reason, reason_from
 from flota.rpc.errors import FlotaError, Unavailable, reason_of
+from flota.specs.messages.error_reasons import Reason, reason_from
 from flota.v1.volume_rounds_pb2 import RoundOutcome
 
 

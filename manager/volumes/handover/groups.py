@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 from flota.manager.eligibility.eligibility import next_task
 from flota.manager.homes.placement import homes
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_release, is_replica, is_terminal
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
+from flota.specs.task_states import is_release, is_replica, is_terminal
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.types_pb2 import TaskState
 

@@ -6,11 +6,11 @@ promotion. When the volume moves to or from their node, they still have the old 
 
 from collections.abc import Collection
 
-from flota.manager.operations.decision_log import MOVE
+from flota.manager.operations.updates.decision_log import MOVE
 from flota.manager.orchestrator.model.tasks import with_desired_state
 from flota.manager.store import ReadTables, Transaction
-from flota.model.task_states import is_terminal
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import is_terminal
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState

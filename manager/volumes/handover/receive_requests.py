@@ -1,7 +1,7 @@
 """Builds the request with which a node receives a volume, for moves and sync cycles. Pure."""
 
 from flota.manager.homes.states import lineages
-from flota.model.volumes.volume_moves import recorded_serial
+from flota.specs.volumes.volume_moves import recorded_serial
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, ReceiveVolumeRequest
 

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from random import Random
 
-from flota.manager.clock import timestamp
-from flota.manager.operations.decision_log import MOVE, short
+from flota.manager.clocks.clock import timestamp
+from flota.manager.operations.updates.decision_log import MOVE, short
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.model.task_version import awaits_gate
 from flota.manager.orchestrator.model.tasks import with_desired_state
@@ -12,8 +12,8 @@ from flota.manager.orchestrator.supervision.restart import schedule
 from flota.manager.orchestrator.supervision.slots import new_replacement_task
 from flota.manager.store import Transaction
 from flota.manager.volumes.handover.groups import Group
-from flota.model.task_states import is_one_off
 from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.task_states import is_one_off
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 

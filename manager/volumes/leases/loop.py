@@ -9,14 +9,14 @@ from typing import Any
 import structlog
 
 from flota.base import deadlines
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.manager.store.schema import ANY_LEASE
 from flota.manager.volumes.leases import rules
 from flota.manager.volumes.leases.extensions import LeaseExtensions
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs.status_phrases import LEASE_LOSS_ERROR
+from flota.specs.messages.status_phrases import LEASE_LOSS_ERROR
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.raft_pb2 import ConfState

@@ -17,11 +17,11 @@ Clocks are never compared; they only have to run at about the same speed.
 import copy
 from collections.abc import Iterable
 
-from flota.manager.availability import is_restarting
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
+from flota.manager.reports.availability import is_restarting
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.store.schema import leased_volumes
-from flota.model.task_states import is_terminal
+from flota.specs.task_states import is_terminal
 from flota.specs.volumes.copies import lease_of, margin
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NodeState, TaskState

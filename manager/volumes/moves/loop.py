@@ -6,9 +6,10 @@ from functools import partial
 from random import Random, SystemRandom
 from typing import Literal, NamedTuple
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.homes.placement import bind_homes, homes
-from flota.manager.keyed_controller import KeyedController
+from flota.manager.loops.keyed_controller import KeyedController
+from flota.manager.loops.watch_loop import RETRY_DELAY
 from flota.manager.orchestrator.model.tasks import is_news_for_tasks
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store, Transaction
@@ -19,11 +20,10 @@ from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
 from flota.manager.volumes.moves.nodes import TransferNodes
 from flota.manager.volumes.moves.runner import Runner
-from flota.manager.watch_loop import RETRY_DELAY
-from flota.model.error_reasons import Reason
-from flota.model.ids import new_id
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import constraints_hold
+from flota.specs.ids import new_id
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1.objects_pb2 import Node, Task, VolumeHome, VolumeMove
 from flota.v1.store_pb2 import StoreAction

@@ -3,9 +3,9 @@
 import math
 from dataclasses import dataclass
 
-from flota.manager.clock import seconds
-from flota.manager.confirmations import is_confirmed
+from flota.manager.clocks.clock import seconds
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
+from flota.manager.reports.confirmations import is_confirmed
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group
 from flota.manager.volumes.moves.targets import name_of, slot_name

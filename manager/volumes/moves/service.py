@@ -13,10 +13,10 @@ from flota.manager.volumes.moves import writes
 from flota.manager.volumes.moves.decide import cause_of
 from flota.manager.volumes.moves.loop import Moves, Refused
 from flota.manager.volumes.moves.targets import name_of
-from flota.model.volumes.volume_moves import is_moving, is_unfinished
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.rules.cluster import SLOWEST_MOVE
+from flota.specs.volumes.volume_moves import is_moving, is_unfinished
 from flota.v1 import volume_transfers_pb2_grpc
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
 from flota.v1.volume_transfers_pb2 import (

@@ -14,11 +14,11 @@ from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.readers import is_global_reader
-from flota.model.command_lines import shell_words
-from flota.model.task_states import is_one_off
-from flota.model.volumes.volume_moves import is_moving, newest_state, recorded_serial
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import is_one_off
 from flota.specs.volumes.states import is_before_copy
+from flota.specs.volumes.volume_moves import is_moving, newest_state, recorded_serial
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import Mount, OnLoss

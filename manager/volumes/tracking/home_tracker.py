@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterable, Iterator
 
 import structlog
 
-from flota.manager.clock import Clock
+from flota.manager.clocks.clock import Clock
 from flota.manager.homes.placement import home_writes, homes, shared_volumes
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import forgotten_copies, lineages
+from flota.manager.loops.watch_loop import RETRY_DELAY, WatchLoop
 from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import FlotaError
 from flota.specs.services.replicas import max_replicas
+from flota.specs.task_states import is_terminal
 from flota.specs.volumes.writers import is_only_writer, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction

@@ -13,15 +13,15 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
-from flota.model.networks.listening_ports import (
-    without_ranges,
-)
-from flota.model.networks.port_ranges import port_ranges
 from flota.overlay.addresses import task_namespace
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.errors import OverlayError
 from flota.overlay.kernel.sock_diag import ANY_ADDRESS, Listener, ipv4_listeners
 from flota.overlay.kernel.threads import NamespaceThreads
+from flota.specs.networks.listening_ports import (
+    without_ranges,
+)
+from flota.specs.networks.port_ranges import port_ranges
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 

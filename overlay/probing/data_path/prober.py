@@ -29,8 +29,6 @@ import structlog
 
 from flota.base import conditions
 from flota.base.conditions import Code
-from flota.model.networks.network_options import is_in_lan
-from flota.model.networks.port_ranges import port_ranges
 from flota.overlay.addresses import UPLINK_PREFIX, task_namespace, version_of
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.desired.underlay import network_mtu, unfragmented_mtu, versions
@@ -46,6 +44,8 @@ from flota.overlay.probing.data_path.syn import Syn
 from flota.overlay.probing.echo import Echo
 from flota.overlay.probing.liveness.answers import Answers
 from flota.overlay.reconciliation.ingress_namespace import Ingress
+from flota.specs.networks.network_options import is_in_lan
+from flota.specs.networks.port_ranges import port_ranges
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Network
 from flota.v1.types_pb2 import PortConfig

@@ -1,6 +1,6 @@
 """Network diagnostics of this node: paths to other nodes, tunnels, remote tasks, DNS names, published ports.
 
-The leader requests the report, and `network doctor` evaluates it (cli/doctor/network.py). Blocking calls run on
+The leader requests the report, and `network doctor` evaluates it (admin/doctor/network.py). Blocking calls run on
 threads.
 """
 
@@ -15,7 +15,6 @@ from typing import Any
 from flota.base.files import path_checks
 from flota.base.processes import blocking_programs
 from flota.base.wall_time import wall_time
-from flota.model.networks.node_reach import WayTo, as_advertised
 from flota.overlay.addresses import task_namespace, version_of
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.tunnel_keys import PORTS
@@ -28,6 +27,7 @@ from flota.overlay.probing.diagnostics.namespace_probe import look_up
 from flota.overlay.probing.diagnostics.probe_networks import Overlay, inside, on_trial_networks, try_path
 from flota.overlay.probing.liveness.readiness import Place
 from flota.rpc.errors import Unsupported
+from flota.specs.networks.node_reach import WayTo, as_advertised
 from flota.v1.checks_pb2 import (
     CheckedName,
     CheckedNode,

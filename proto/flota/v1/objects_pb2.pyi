@@ -1029,7 +1029,7 @@ class Node(_message.Message):
     replaced_node_id: _builtins.str
     """The node with the same hostname and address that this node replaced, and whose labels it took, when it joined."""
     image_checkpoint: _builtins.int
-    """A counter that only the node raises, to notice restored managers (worker/images/checkpoints.py)."""
+    """A counter that only the node raises, to notice restored managers (worker/images/removal/checkpoints.py)."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property

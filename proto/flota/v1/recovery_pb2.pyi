@@ -385,7 +385,7 @@ class Rerun(_message.Message):
     TASK_ID_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     job_run: _builtins.int
-    """Set for a job, and unset for a release command: the run that this is about (flota/specs/reruns.py)."""
+    """Set for a job, and unset for a release command: the run that this is about (flota/specs/stacks/reruns.py)."""
     task_id: _builtins.str
     """The task of the release command, once it is created."""
     failure: _builtins.str

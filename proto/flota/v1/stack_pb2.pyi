@@ -396,7 +396,7 @@ Global___Stack: _TypeAlias = Stack  # noqa: Y015
 
 @_typing.final
 class Release(_message.Message):
-    """Release is the state of one deploy or rollback of a stack. flota/specs/stack_releases.py has its transitions."""
+    """Release is the state of one deploy or rollback of a stack. flota/specs/stacks/stack_releases.py has its transitions."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -7,7 +7,7 @@ in ports.py and mounts.py.
 import ipaddress
 from typing import Any
 
-from flota.model.host_lines import HOST_GATEWAY
+from flota.specs.containers.host_lines import HOST_GATEWAY
 from flota.specs.errors import BadValue
 from flota.specs.syntax.devices import format_device, parse_device
 from flota.specs.syntax.mounts import (

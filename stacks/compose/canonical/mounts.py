@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from flota.specs.enum_names import word, words
 from flota.specs.errors import BadValue
+from flota.specs.messages.enum_names import word, words
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.syntax.mounts import (
     absolute,

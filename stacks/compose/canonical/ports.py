@@ -3,8 +3,8 @@
 import ipaddress
 from typing import Any
 
-from flota.specs.enum_names import word
 from flota.specs.errors import BadValue
+from flota.specs.messages.enum_names import word
 from flota.specs.syntax.ports import (
     ALLOW,
     ALLOW_FORM,

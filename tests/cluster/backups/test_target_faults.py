@@ -14,9 +14,9 @@ from random import Random
 
 import pytest
 
+from flota.admin.recovery.backup_selection import choose_sources
+from flota.admin.recovery.target_contents import catalog_of, read_contents, repository
 from flota.base import linux_calls
-from flota.cli.recovery.backup_selection import choose_sources
-from flota.cli.recovery.target_contents import catalog_of, read_contents, repository
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.preparation import prepare

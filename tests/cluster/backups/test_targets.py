@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 
-from flota.cli.recovery.target_contents import repository
+from flota.admin.recovery.target_contents import repository
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.creation import turn_to_create

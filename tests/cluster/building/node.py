@@ -21,9 +21,9 @@ from flota.v1.local_pb2 import BuildImageRequest, ImportImageRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.worker.building.builder import Builder, BuildSpec
-from flota.worker.images.gc_policy import Rules
+from flota.worker.images.removal.gc_policy import Rules
 from flota.worker.images.store import NEVER, ImageStore
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import BUSYBOX
 

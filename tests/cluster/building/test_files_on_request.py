@@ -7,7 +7,7 @@ import tarfile
 
 import pytest
 
-from flota.client.build_context import Unchanged, tar_of
+from flota.client.images.build_context import Unchanged, tar_of
 from flota.rpc.errors import InvalidArgument
 from flota.v1.local_pb2 import BuildImageRequest
 from flota.worker.building.builder import BuildSpec

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from flota.rpc.errors import ResourceExhausted
-from flota.worker.images import gc_policy
-from flota.worker.images.garbage_collection import needs_unknown
-from flota.worker.images.gc_policy import Rules
-from flota.worker.images.index import Index
-from flota.worker.runtime import mounts
+from flota.worker.images.index.index import Index
+from flota.worker.images.removal import gc_policy
+from flota.worker.images.removal.garbage_collection import needs_unknown
+from flota.worker.images.removal.gc_policy import Rules
+from flota.worker.runtime.filesystem import mounts
 from tests.cluster.building.node import Node
 from tests.cluster.runtime.world import private_mounts
 

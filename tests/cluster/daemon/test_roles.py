@@ -103,7 +103,7 @@ class Users:
     def __init__(self, manager, folder, capfd, monkeypatch):
         self.manager, self.folder, self._capfd, self._monkeypatch = manager, folder, capfd, monkeypatch
         (folder / "file").write_text("NAME=value\n")
-        monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: {manager.address})
+        monkeypatch.setattr("flota.client.routing.route_hosts.look_up", lambda host: {manager.address})
         manager.flota("user", "create", "admin", str(folder / "admin"), "--role", "admin")
         for name in ("viewer", "shop", "operator"):
             self.must("admin", f"user create {name} {folder / name} {ROLES[name]}")

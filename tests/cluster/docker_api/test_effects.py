@@ -16,8 +16,8 @@ from docker.types import IPAMConfig, IPAMPool, RestartPolicy, ServiceMode
 
 from flota.lab import Lab
 from flota.manager.ca.certificates import create_root
-from flota.model.networks.network_options import DEFAULT_NETWORK
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
+from flota.specs.networks.network_options import DEFAULT_NETWORK
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("gateway")]

@@ -11,7 +11,7 @@ from flota.base.background import cancel
 from flota.checkout import fetching
 from flota.checkout.context_digests import ContextDigests
 from flota.checkout.fetching import Checkout
-from flota.client.build_context import digest_of
+from flota.client.images.build_context import digest_of
 from flota.integrations.git import GitError, Remote
 from flota.manager.controllers.git_sync import working_trees
 from flota.manager.controllers.git_sync.repository import Repositories

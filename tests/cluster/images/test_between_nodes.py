@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.client.building import Options, build
 from flota.client.errors import ClientError
+from flota.client.images.building import Options, build
 from flota.client.session import connect
 from flota.client.stacks.building import references_of
 from flota.lab import Lab

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.manager.operations.signatures import Unproven, Wanted, prove
+from flota.manager.operations.images.signatures import Unproven, Wanted, prove
 from flota.rpc.errors import InvalidArgument
 from tests.needs import TOOLS
 from tests.unit.worker.images.making import MadeImage, tar

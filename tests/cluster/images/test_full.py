@@ -9,7 +9,7 @@ import pytest
 
 from flota.rpc.errors import ResourceExhausted
 from flota.v1.local_pb2 import ImportImageRequest
-from flota.worker.images import gc_policy
+from flota.worker.images.removal import gc_policy
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry
 from tests.unit.worker.images.making import MadeImage, docker_save, parts, tar

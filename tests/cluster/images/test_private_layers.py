@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from flota.model.image_references import ImageReference
-from flota.specs.image_ownership import BUILT_FOR, namespace_of
+from flota.specs.images.image_ownership import BUILT_FOR, namespace_of
+from flota.specs.images.image_references import ImageReference
 from flota.worker.images.errors import BadImage
 from flota.worker.images.peer_transfer.offers import Wanted
 from flota.worker.images.store import ImageStore

@@ -12,9 +12,9 @@ from random import Random
 import grpc
 import pytest
 
-from flota.model.image_references import ImageReference
 from flota.rpc.channels import peer_channel
 from flota.rpc.errors import Unavailable
+from flota.specs.images.image_references import ImageReference
 from flota.v1.images_pb2 import RelayedPart, RelayLayerRequest
 from flota.v1.images_pb2_grpc import NodeImagesStub
 from flota.worker.images.errors import PullRefused

@@ -10,7 +10,7 @@ import termios
 import pytest
 
 from flota.lab import Lab
-from flota.model.ids import container_id
+from flota.specs.ids import container_id
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
 from tests.cluster import forking
 from tests.cluster.swarm import LabSwarm

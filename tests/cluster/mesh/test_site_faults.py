@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab
-from flota.model.networks.node_reach import TUNNEL_RANGES
+from flota.specs.networks.node_reach import TUNNEL_RANGES
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.types_pb2 import NODE_TUNNELS_REQUIRED
 from tests.cluster.mesh.sites import SERVER, WATCH, faults, on_the_wire

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, machine, network
-from flota.model.networks.node_reach import tunnel_address_of
+from flota.specs.networks.node_reach import tunnel_address_of
 from tests.cluster.labs import lab_up
 from tests.cluster.mesh.sites import SERVER, WATCH
 from tests.cluster.swarm import LabSwarm

@@ -10,8 +10,8 @@ from random import Random
 from typing import NamedTuple
 
 from flota.lab import machine, network
-from flota.model.networks.mac_addresses import four_bytes
 from flota.overlay.desired.tunnel_keys import OwnKeys, _base64
+from flota.specs.networks.mac_addresses import four_bytes
 
 NODES, WORLD = ("m1", "w1"), "world"
 # Outside addresses that are reachable only through a default route.

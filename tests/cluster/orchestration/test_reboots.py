@@ -10,7 +10,7 @@ from contextlib import suppress
 import grpc
 import pytest
 
-from flota.specs.reboots import is_pending, phase_word
+from flota.specs.nodes.reboots import is_pending, phase_word
 from tests.cluster.labs import fork_reboots
 from tests.cluster.mesh.web import HEALTH, PROGRAM, answers, ask
 from tests.cluster.power import booting_again

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from flota.model.networks.network_options import is_encrypted
+from flota.specs.networks.network_options import is_encrypted
 from flota.v1.dispatcher_pb2 import AssignmentChange, AssignmentsMessage, NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec, TaskSpec

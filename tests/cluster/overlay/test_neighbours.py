@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.doctor.finding import Finding
-from flota.cli.doctor.firewall import firewall
-from flota.cli.doctor.machine import Machine
-from flota.model.networks.mac_addresses import mac_of
+from flota.admin.doctor.finding import Finding
+from flota.admin.doctor.firewall import firewall
+from flota.admin.doctor.machine import Machine
+from flota.specs.networks.mac_addresses import mac_of
 from tests.cluster.overlay.clusters import Running
 from tests.cluster.overlay.dual_stack import APP, CLIENT_IPV4, INGRESS, PUBLISHED, WEBS, DualStackNodes
 from tests.cluster.overlay.ingress import takes_part

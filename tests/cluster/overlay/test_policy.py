@@ -6,8 +6,8 @@ import struct
 import sys
 from ipaddress import ip_address
 
-from flota.model.networks.mac_addresses import mac_of
 from flota.overlay.tasks import interfaces as attachments
+from flota.specs.networks.mac_addresses import mac_of
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import PortConfig
 from tests.cluster.overlay.clusters import Running, fixture_of

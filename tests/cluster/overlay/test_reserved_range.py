@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.model.networks.node_reach import tunnel_address_of
+from flota.specs.networks.node_reach import tunnel_address_of
 from tests.cluster.overlay.machines import Machines, peer, run, update
 from tests.cluster.overlay.tunnels import PLAIN, SECRET, A, B, connect, machines, passes
 from tests.cluster.waiting import wait_until

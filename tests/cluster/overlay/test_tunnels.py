@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.model.networks.node_reach import tunnel_address_of
+from flota.specs.networks.node_reach import tunnel_address_of
 from tests.cluster.overlay.machines import Machines, Node
 from tests.cluster.overlay.tunnels import A, B, connect, machines, passes, reach_of
 from tests.cluster.waiting import wait_until

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from flota.lab import busybox, layout
-from flota.model.features import LEVEL
+from flota.specs.features import LEVEL
 from flota.v1.control_pb2 import GetClusterRequest
 from tests.cluster.labs import lab_up
 from tests.cluster.problems.frame import ProblemLab

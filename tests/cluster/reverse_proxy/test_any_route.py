@@ -10,13 +10,13 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from flota.model.routes.reverse_proxy import LARGEST_PAGE
 from flota.reverse_proxy.admin import HAProxyError
 from flota.reverse_proxy.configuration import configuration
 from flota.reverse_proxy.haproxy import refusal
 from flota.reverse_proxy.model import State
 from flota.reverse_proxy.rejected_config import Faults
 from flota.specs.errors import SpecError
+from flota.specs.routing.reverse_proxy import LARGEST_PAGE
 from flota.specs.rules.routes import MAX_BODY_BYTES, MAX_ITEMS, check_route
 from flota.v1.objects_pb2 import Service
 from flota.v1.routes_pb2 import HttpRoute

@@ -1,6 +1,6 @@
 """The dashboard's host in a real HAProxy: no router gets its requests."""
 
-from flota.model.routes.reverse_proxy import DASHBOARD
+from flota.specs.routing.reverse_proxy import DASHBOARD
 from tests.cluster.reverse_proxy.loopback import ReverseProxy, service, state_of
 
 

@@ -19,8 +19,8 @@ from pathlib import Path
 import pytest
 
 from flota.cli.output.routes import request_of
-from flota.model.routes.reverse_proxy import MAX_MATCHES
 from flota.specs.routing.matching import has_host, replace_all, route_for
+from flota.specs.routing.reverse_proxy import MAX_MATCHES
 from flota.v1.routes_pb2 import HttpRoute
 from tests.cluster.reverse_proxy.label_sets import TLS_OPTIONS, LabelSet, label_set
 from tests.cluster.reverse_proxy.loopback import Answer, ReverseProxy, Visitor, free_ports, service, serving, state_of

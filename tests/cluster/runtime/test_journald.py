@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from flota.worker.runtime import mounts
 from flota.worker.runtime.container import Exit, Log
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import RuntimeHost
 from tests.cluster.waiting import wait_until

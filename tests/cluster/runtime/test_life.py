@@ -12,8 +12,8 @@ import pytest
 
 from flota.v1.types_pb2 import ResourceRequirements, Resources
 from flota.worker.images.config import ImageConfig
-from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer, Container, ContainerError, ContainerState, Exit, Log, Phase
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import RuntimeHost, eventually
 

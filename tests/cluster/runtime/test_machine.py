@@ -6,8 +6,10 @@ import shutil
 import pytest
 
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime import cgroup_tuning, machine, mounts
+from flota.worker.runtime import machine
+from flota.worker.runtime.cgroups import cgroup_tuning
 from flota.worker.runtime.container import BadContainer, Exit, Phase
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.machine import CGROUPS, RuntimeUnavailable
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import RuntimeHost

@@ -9,7 +9,15 @@ import pytest
 from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import BadContainer, ContainerError, Exit, PlacedFile
-from flota.worker.runtime.mounts import below, bind_at, delete, mount, unmount, unmount_below, unmount_directories
+from flota.worker.runtime.filesystem.mounts import (
+    below,
+    bind_at,
+    delete,
+    mount,
+    unmount,
+    unmount_below,
+    unmount_directories,
+)
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes.store import VolumeInUse, VolumeNotFound
 from tests.cluster.runtime.world import RuntimeHost, eventually, output_of, running

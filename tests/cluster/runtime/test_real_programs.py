@@ -5,7 +5,7 @@ from contextlib import aclosing
 
 import pytest
 
-from flota.worker.runtime.exec_spec import Execution
+from flota.worker.runtime.configuration.exec_spec import Execution
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import RuntimeHost, output_of, running
 

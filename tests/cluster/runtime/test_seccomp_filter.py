@@ -5,8 +5,8 @@ from itertools import product
 
 import pytest
 
-from flota.worker.runtime import libseccomp
 from flota.worker.runtime.runtime import Runtime
+from flota.worker.runtime.security import libseccomp
 from tests.cluster.runtime.world import RuntimeHost
 
 # AUDIT_ARCH_… of x86-64, i386, AArch64 and ARM.

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime import watchdog_program
 from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.execution import watchdog_program
 from flota.worker.tasks.hooks import STEP_SUFFIX, HookFailed, run_steps
 from flota.worker.volumes.copies.snapshots import NoState, Snapshots
 from flota.worker.volumes.transfer import differ

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from flota.worker.runtime import machine, mounts
-from flota.worker.runtime.capabilities import from_mask
+from flota.worker.runtime import machine
 from flota.worker.runtime.container import Exit, Phase
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.machine import CGROUPS
 from flota.worker.runtime.runtime import Runtime
+from flota.worker.runtime.security.capabilities import from_mask
 from tests.cluster.runtime.world import RuntimeHost, eventually
 from tests.needs import TOOLS, require
 

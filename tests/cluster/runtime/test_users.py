@@ -15,9 +15,9 @@ from flota.overlay.kernel import namespaces
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.types_pb2 import Mount
 from flota.worker.calls import archives
-from flota.worker.runtime import user_namespace
 from flota.worker.runtime.container import PlacedFile
 from flota.worker.runtime.runtime import Runtime
+from flota.worker.runtime.security import user_namespace
 from tests.cluster.runtime.world import RuntimeHost, eventually, make_layer, output_of, running
 
 FIRST = 1_000_000

@@ -16,13 +16,13 @@ from typing import Any
 
 from flota.overlay import Sandbox
 from flota.overlay.kernel import namespaces
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ContainerSpec, TaskSpec
 from flota.v1.types_pb2 import Annotations, ResourceRequirements
 from flota.worker.images.config import ImageConfig
-from flota.worker.runtime import mounts
 from flota.worker.runtime.container import Container, Exit, Log, PlacedFile
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.machine import CGROUPS
 from flota.worker.runtime.runtime import Runtime
 

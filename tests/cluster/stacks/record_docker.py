@@ -1,4 +1,4 @@
-"""Records a real Docker's answers about a Compose project, for tests/unit/cli/take_over/test_differences.py.
+"""Records a real Docker's answers about a Compose project, for tests/unit/admin/take_over/test_differences.py.
 
 DOCKERD_PATH=FOLDER:FOLDER python -m tests.cluster.stacks.record_docker
 """
@@ -13,7 +13,7 @@ from tests.cluster.labs import lab_up
 from tests.cluster.stacks.docker_host import DockerHost
 from tests.cluster.waiting import wait_until
 
-_ANSWERS = Path(__file__).parents[2] / "unit/cli/take_over/answers"
+_ANSWERS = Path(__file__).parents[2] / "unit/admin/take_over/answers"
 
 
 def record(host: DockerHost) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The way back to a real Docker after the project has changed. tests/unit/cli/take_over has the decisions."""
+"""The way back to a real Docker after the project has changed. tests/unit/admin/take_over has the decisions."""
 
 import re
 from collections.abc import Callable
@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.provisioning.facts import parse
-from flota.cli.provisioning.ssh import script_text
+from flota.admin.provisioning.facts import parse
+from flota.admin.provisioning.ssh import script_text
 from flota.lab import Lab
 from tests.cluster.stacks.docker_host import DockerHost
 from tests.cluster.waiting import wait_until

@@ -1,4 +1,4 @@
-"""`stack deploy --take-over` beside a real Docker. tests/unit/cli/take_over has the decisions, and every kill point."""
+"""`stack deploy --take-over` beside a real Docker. tests/unit/admin/take_over has the decisions and kill points."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""What a take-over's plan promises, beside a real Docker. tests/unit/cli/take_over has the decisions."""
+"""What a take-over's plan promises, beside a real Docker. tests/unit/admin/take_over has the decisions."""
 
 import json
 from collections.abc import Callable

@@ -11,8 +11,8 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 
-from flota.model.ids import new_id
 from flota.rpc.channels import local_channel, node_channel
+from flota.specs.ids import new_id
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.tasks_pb2 import (
     AttachRequest,

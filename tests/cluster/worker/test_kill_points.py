@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 import pytest_asyncio
 
-from flota.model.ids import new_id
+from flota.specs.ids import new_id
 from flota.v1.local_pb2 import RemoveVolumeRequest
 from flota.v1.objects_pb2 import Network, Secret, Task
 from flota.v1.types_pb2 import Driver, FileTarget, HealthConfig, IpamConfig, Mount, NetworkAttachment, TaskState
@@ -25,12 +25,12 @@ RUNNING, SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 _ENDED = 9
 _RUNTIME = "flota.worker.runtime.runtime:Runtime"
 _MAKER = "flota.worker.runtime.create:Maker"
-_DIRECTORIES = "flota.worker.runtime.directories:Directories"
+_DIRECTORIES = "flota.worker.runtime.filesystem.directories:Directories"
 _JOURNAL = "flota.worker.tasks.journal:Journal"
 # `make test` runs these points; `make test-slow` runs the others.
 _ALWAYS = [
     f"{_MAKER}._finish:after",
-    "flota.worker.runtime.oci:Program.start:after",
+    "flota.worker.runtime.execution.oci:Program.start:after",
     f"{_RUNTIME}.signal:after",
 ]
 _POINTS = [
@@ -38,20 +38,20 @@ _POINTS = [
     f"{_JOURNAL}.assigned:after",
     "flota.worker.images.store:ImageStore.hold:after:2",
     "flota.overlay.network:Network.attach:after",
-    "flota.worker.runtime.rootfs:assemble:after",
+    "flota.worker.runtime.filesystem.rootfs:assemble:after",
     "flota.worker.volumes.store:copy_up:before",
     "flota.worker.volumes.store:copy_up:after",
     f"{_MAKER}._write_bundle:after",
     f"{_MAKER}._place:after",
-    "flota.worker.runtime.monitor:launch:after",
-    "flota.worker.runtime.monitor:Record.write:after",
+    "flota.worker.runtime.execution.monitor:launch:after",
+    "flota.worker.runtime.execution.monitor:Record.write:after",
     # The journal records READY, STARTING, STARTING (health), RUNNING and SHUTDOWN.
     *(f"{_JOURNAL}.observed:{call}" for call in ("after:1", "after:2", "after:3", "after:4", "before:5", "after:5")),
     "flota.worker.logs.chain:arrange:after",
     # While the container starts and runs.
-    "flota.worker.runtime.oci:Program.start:before",
-    *(f"flota.worker.runtime.oci:Program._start_by_fifo:lines:{number}" for number in range(4, 9)),
-    "flota.worker.runtime.oci:Program.execute:after",
+    "flota.worker.runtime.execution.oci:Program.start:before",
+    *(f"flota.worker.runtime.execution.oci:Program._start_by_fifo:lines:{number}" for number in range(4, 9)),
+    "flota.worker.runtime.execution.oci:Program.execute:after",
     # While the container stops and is removed.
     f"{_RUNTIME}.signal:before",
     "flota.overlay.network:Network.detach:after",
@@ -59,7 +59,7 @@ _POINTS = [
     "flota.worker.logs.chain:finish:after",
     "flota.worker.volumes.store:Volumes.release:after",
     # The first three calls happen when the worker starts.
-    *(f"flota.worker.runtime.mounts:delete:after:{number}" for number in (4, 6)),
+    *(f"flota.worker.runtime.filesystem.mounts:delete:after:{number}" for number in (4, 6)),
     f"{_DIRECTORIES}.delete:after",
     f"{_JOURNAL}.forget:before",
 ]
@@ -70,9 +70,9 @@ _NEIGHBOURS = [
     "flota.worker.standalone.bridges:Bridges.attach:before",
     "flota.worker.volumes.store:Volumes.use:before",
     f"{_MAKER}._write_bundle:before",
-    "flota.worker.runtime.monitor:launch:before",
+    "flota.worker.runtime.execution.monitor:launch:before",
     "flota.worker.logs.chain:_prepare:before",
-    "flota.worker.runtime.oci:Program.execute:before",
+    "flota.worker.runtime.execution.oci:Program.execute:before",
     "flota.worker.standalone.bridges:Bridges.detach:before",
     f"{_RUNTIME}.remove:before",
     "flota.worker.volumes.store:Volumes.release:before",
@@ -80,7 +80,7 @@ _NEIGHBOURS = [
     f"{_DIRECTORIES}.delete:after:2",
     f"{_JOURNAL}.forget:after",
     *(f"{_JOURNAL}.observed:before:{number}" for number in range(1, 5)),
-    *(f"flota.worker.runtime.mounts:delete:after:{number}" for number in (5, 7)),
+    *(f"flota.worker.runtime.filesystem.mounts:delete:after:{number}" for number in (5, 7)),
 ]
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from flota.model.ids import new_id
+from flota.specs.ids import new_id
 from flota.v1.objects_pb2 import Network, Secret, Task
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import (

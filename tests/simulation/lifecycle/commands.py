@@ -12,9 +12,9 @@ from unittest.mock import patch
 from flota.client import waiting
 from flota.client.errors import NotConverged
 from flota.manager.dispatcher import term
-from flota.manager.operations.load import set_scale
+from flota.manager.operations.updates.load import set_scale
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.reboots import is_pending
+from flota.specs.nodes.reboots import is_pending
 from flota.specs.services import task_templates
 from flota.v1 import control_pb2 as api
 from flota.v1.reboots_pb2 import RebootNodesRequest

@@ -12,8 +12,9 @@ from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import lock, release
 from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.controllers.stacks.loop import StackController
-from flota.manager.operations import Operations, update_controls
-from flota.manager.operations.revisions import rollback_warnings
+from flota.manager.operations import Operations
+from flota.manager.operations.services import update_controls
+from flota.manager.operations.services.revisions import rollback_warnings
 from flota.v1.control_pb2 import CreateServiceRequest, PromoteUpdateRequest, ResumeUpdateRequest, UpdateServiceRequest
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import DeployInput, RunOptions

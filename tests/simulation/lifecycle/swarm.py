@@ -10,17 +10,17 @@ from collections.abc import Callable
 from dataclasses import replace
 from math import inf
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.reboots.loop import Reboots
-from flota.model.networks.target_ports import routed_port, target_port
+from flota.specs.networks.target_ports import routed_port, target_port
 from flota.specs.rollout.status import is_about
 from flota.specs.services.replicas import replicas_of
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.types_pb2 import OnLoss, UpdateStatus
 from flota.worker.runtime.container import Running
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from tests.simulation.lifecycle.programs import behaviour_of
 from tests.simulation.lifecycle.record import Claim, Command, Record, Routing, Run
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm

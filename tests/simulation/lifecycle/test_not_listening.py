@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from flota.manager.problems.loop import Problems
-from flota.specs.problems import is_alarm
+from flota.specs.messages.problems import is_alarm
 from tests.simulation.lifecycle.commands import Operator, play
 from tests.simulation.lifecycle.swarm import ProgramKernel
 

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from flota.manager.dispatcher import term
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1 import control_pb2 as api
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.specs_pb2 import ServiceSpec

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from flota.manager.changes import commit
 from flota.manager.dispatcher.networks.backends import Backends
 from flota.manager.eligibility import demand as demands
 from flota.manager.eligibility import filters
 from flota.manager.ipam import addresses
+from flota.manager.operations.changes import commit
 from flota.manager.orchestrator import loop, reaper
 from flota.manager.orchestrator.model.decisions import Slot
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
@@ -19,7 +19,7 @@ from flota.manager.orchestrator.moves import enforcer, relocation
 from flota.manager.orchestrator.supervision import replacement, slots
 from flota.manager.orchestrator.supervision.disruption import Budget
 from flota.manager.orchestrator.supervision.lost_nodes import replacing
-from flota.model.task_states import is_ready
+from flota.specs.task_states import is_ready
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 

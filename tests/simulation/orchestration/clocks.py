@@ -2,8 +2,8 @@
 
 import asyncio
 
-from flota.manager.clock import SteadyClock
-from flota.manager.clock_steps import ClockSteps
+from flota.manager.clocks.clock import SteadyClock
+from flota.manager.leader.clock_steps import ClockSteps
 from flota.simulation.virtual_time import VirtualClock
 
 YEAR = 365 * 86400

@@ -13,8 +13,8 @@ from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.stacks import history, lock
 from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.controllers.stacks.loop import StackController
-from flota.manager.operations import git_sync
-from flota.specs.git_sync import Preparation, state_of
+from flota.manager.operations.swarm import git_sync
+from flota.specs.stacks.git_sync import Preparation, state_of
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.errors import ComposeError
 from flota.stacks.records import unpack

@@ -26,12 +26,12 @@ from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING
 
-from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.service_decision import decide
-from flota.model.task_states import is_canary, is_replica
+from flota.manager.reports.availability import LEADER_FOUND_WITHIN
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job, is_outdated, place_of
+from flota.specs.task_states import is_canary, is_replica
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateConfig
 from tests.simulation.orchestration.rules import BrokenRule

@@ -1,6 +1,6 @@
 """A world for tests that count seconds."""
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from tests.simulation.orchestration.world import Faults, World
 
 

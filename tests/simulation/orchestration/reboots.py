@@ -11,9 +11,9 @@ from contextvars import copy_context
 from flota.manager.control.reboots import RebootCalls
 from flota.manager.controllers.reboots.loop import Reboots
 from flota.manager.raft.interface import MemberStatus
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import FailedPrecondition, Unavailable
-from flota.specs.reboots import is_pending, phase_word
+from flota.specs.nodes.reboots import is_pending, phase_word
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.reboots_pb2 import NodeReboot, PlanMaintenanceRequest, RebootNodesRequest
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeRole, OnLoss, UpdateConfig

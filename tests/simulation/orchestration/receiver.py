@@ -4,8 +4,8 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from flota.manager.alerts.loop import Deliveries, Notifications
-from flota.manager.clock import timestamp
-from flota.manager.operations import notifiers
+from flota.manager.clocks.clock import timestamp
+from flota.manager.operations.swarm import notifiers
 from flota.manager.problems.loop import Problems
 from flota.v1.types_pb2 import NodeState
 from tests.simulation.orchestration.scheduled import jobs

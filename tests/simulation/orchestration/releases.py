@@ -7,9 +7,10 @@ from collections.abc import Callable
 
 from flota.cli.service.flags import changed_spec
 from flota.manager.controllers.load import LoadController
-from flota.manager.operations import Operations, services
-from flota.model.task_states import is_canary, is_release, is_replica
+from flota.manager.operations import Operations
+from flota.manager.operations.services import services
 from flota.rpc.auth.callers import Caller
+from flota.specs.task_states import is_canary, is_release, is_replica
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.load_pb2 import ReportLoadRequest
 from flota.v1.objects_pb2 import Service

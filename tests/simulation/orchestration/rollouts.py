@@ -2,7 +2,7 @@
 
 import asyncio
 
-from flota.model.task_states import is_replica
+from flota.specs.task_states import is_replica
 from flota.v1.types_pb2 import UpdateStatus
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.releases import Releases

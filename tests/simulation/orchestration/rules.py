@@ -21,8 +21,8 @@ from collections import Counter
 from operator import is_
 from typing import TYPE_CHECKING
 
-from flota.model.task_states import is_canary, is_terminal
 from flota.specs.constraints import node_fits
+from flota.specs.task_states import is_canary, is_terminal
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeAvailability, NodeState, PortConfig, TaskState, UpdateConfig
 from tests.simulation.orchestration.update_rules import UpdateRules

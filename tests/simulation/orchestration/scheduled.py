@@ -7,9 +7,10 @@ from datetime import datetime
 from google.protobuf import text_format
 
 from flota.manager.access.owners import caller_of
-from flota.manager.clock import seconds
-from flota.manager.operations import Operations, services
-from flota.specs.schedules import all_runs, run_name, state_word
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations import Operations
+from flota.manager.operations.services import services
+from flota.specs.services.schedules import all_runs, run_name, state_word
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from flota.model.task_states import is_release, is_replica
-from flota.specs.stack_releases import state_name
+from flota.specs.stacks.stack_releases import state_name
+from flota.specs.task_states import is_release, is_replica
 from flota.v1.stack_pb2 import DeployInput
 from flota.v1.types_pb2 import TaskState
 from tests.simulation.orchestration.followed import Followed, digest, followed

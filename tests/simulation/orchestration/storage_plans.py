@@ -5,8 +5,8 @@ import copy
 from contextlib import asynccontextmanager
 from unittest.mock import patch
 
-from flota.manager import leader_loops
 from flota.manager.controllers.stacks import release
+from flota.manager.leader import leader_loops
 from flota.manager.volumes.tracking import bind_tracker
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.stack_pb2 import DeployInput, StackEvent

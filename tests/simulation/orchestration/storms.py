@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from random import Random
 
-from flota.manager.operations import update_status
+from flota.manager.operations.updates import update_status
 from flota.specs.services.service_tasks import is_job, place_of
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, TaskState, UpdateConfig
 from tests.simulation.orchestration.clocks import step_workers_clocks

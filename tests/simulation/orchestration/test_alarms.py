@@ -6,10 +6,11 @@ import pytest
 
 from flota.cli.nagios import result
 from flota.cli.output.services import replicas
-from flota.manager.clock import timestamp
-from flota.manager.operations import acknowledgements, services
-from flota.manager.operations.statuses import status_of
-from flota.specs.problems import is_advice, is_alarm
+from flota.manager.clocks.clock import timestamp
+from flota.manager.operations.services import services
+from flota.manager.operations.services.statuses import status_of
+from flota.manager.operations.swarm import acknowledgements
+from flota.specs.messages.problems import is_advice, is_alarm
 from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 from tests.simulation.orchestration.receiver import DOWN, notified, set_state

@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.controllers import autoscaling
-from flota.manager.operations import services
+from flota.manager.operations.services import services
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm

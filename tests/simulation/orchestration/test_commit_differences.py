@@ -10,9 +10,10 @@ from flota.client.errors import NotConverged
 from flota.client.stacks.git_sync import until_polled
 from flota.manager.control.services import update_as_requested
 from flota.manager.controllers.stacks import release
-from flota.manager.operations import git_sync, update_controls
+from flota.manager.operations.services import update_controls
+from flota.manager.operations.swarm import git_sync
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.ownership import SHARED
+from flota.specs.access.ownership import SHARED
 from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.following_pb2 import FollowSpec, ListFollowedStacksResponse
 from flota.v1.stack_pb2 import DeployInput

@@ -6,8 +6,8 @@ import copy
 import pytest
 
 from flota.manager.controllers.stacks.history import revisions
-from flota.manager.operations import services
-from flota.manager.operations.secrets_and_configs import SECRET, create_file, remove_file
+from flota.manager.operations.secrets.secrets_and_configs import SECRET, create_file, remove_file
+from flota.manager.operations.services import services
 from flota.manager.store.versions import current_version
 from flota.specs.versions import OBJECT, activation
 from flota.stacks.records import unpack

@@ -6,10 +6,10 @@ from collections import Counter
 import pytest
 
 from flota.manager.controllers.git_sync.working_trees import may_keep_tree
-from flota.manager.operations import git_sync, notifiers
-from flota.manager.operations.load import set_scale
+from flota.manager.operations.swarm import git_sync, notifiers
+from flota.manager.operations.updates.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import Secret
 from tests.simulation.orchestration.followed import digest, followed

@@ -9,7 +9,8 @@ from functools import partial
 
 import pytest
 
-from flota.manager.operations import secrets_and_configs, services, update_controls
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services, update_controls
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Secret

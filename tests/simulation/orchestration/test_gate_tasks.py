@@ -4,7 +4,7 @@ import asyncio
 import copy
 
 from flota.manager.dispatcher.networks.peers import Endpoint, peers_of
-from flota.model.task_states import is_ready
+from flota.specs.task_states import is_ready
 from flota.v1.objects_pb2 import Task
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.homes import set_swarm

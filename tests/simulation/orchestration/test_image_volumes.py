@@ -17,8 +17,8 @@ from flota.manager.findings import data, nodes
 from flota.manager.homes.placement.image_volumes import bindings
 from flota.v1.types_pb2 import Mount, NodeAvailability, UpdateConfig
 from flota.worker.images.config import ImageConfig
-from flota.worker.runtime import image_volumes
-from flota.worker.runtime.rootfs import container_paths
+from flota.worker.runtime.filesystem.rootfs import container_paths
+from flota.worker.runtime.storage import image_volumes
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.followed import run_threads_inline
 from tests.simulation.orchestration.homes import DRAIN, errors, machines

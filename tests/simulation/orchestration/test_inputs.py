@@ -18,10 +18,13 @@ from flota.manager.access.owners import caller_of
 from flota.manager.access.redaction import shown
 from flota.manager.controllers.stacks import lock
 from flota.manager.controllers.stacks.admission import Submission
-from flota.manager.operations import git_sync, networks, secrets_and_configs, services
-from flota.manager.operations.secrets_and_configs import CONFIG, SECRET
+from flota.manager.operations.networks import networks
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.secrets.secrets_and_configs import CONFIG, SECRET
+from flota.manager.operations.services import services
+from flota.manager.operations.swarm import git_sync
 from flota.rpc.errors import PermissionDenied
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.specs.versions import ACTIVATED, OBJECT
 from flota.stacks.errors import ComposeError
 from flota.v1.audit_pb2 import ListAuditRequest

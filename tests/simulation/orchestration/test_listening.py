@@ -12,7 +12,7 @@ from flota.specs.rollout.status import evaluate
 from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.specs_pb2 import ContainerSpec
 from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.machines import Kernel, Machine
 from tests.unit.worker.node import virtual

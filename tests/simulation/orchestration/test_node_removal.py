@@ -4,7 +4,7 @@ import pytest
 
 from flota.manager.orchestrator.supervision.lost_nodes.orphans import ORPHAN_AFTER
 from flota.manager.store import Transaction
-from flota.model.task_states import is_terminal
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import TaskState
 from tests.simulation.orchestration.web import web

@@ -9,9 +9,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from flota.manager.controllers.notifications import outbox
-from flota.manager.operations import notifiers, secrets_and_configs, services
-from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services
+from flota.manager.operations.swarm import notifiers
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, PermissionDenied
+from flota.specs.routing.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Node, Secret
 from flota.v1.types_pb2 import NodePressure, NodeState

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from flota.manager.access.users import Users
-from flota.manager.operations import git_sync, notifiers
-from flota.model.stack_records import RECORD
+from flota.manager.operations.swarm import git_sync, notifiers
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.specs.delegations import removal_effects
-from flota.specs.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
+from flota.specs.access.delegations import removal_effects
+from flota.specs.access.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
+from flota.specs.stacks.stack_records import RECORD
 from flota.v1.following_pb2 import FollowSpec
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Config

@@ -8,9 +8,10 @@ import pytest
 from flota.manager.alerts import decide
 from flota.manager.alerts.conditions import Condition
 from flota.manager.controllers.notifications import outbox
-from flota.manager.operations import acknowledgements, notifiers, services
+from flota.manager.operations.services import services
+from flota.manager.operations.swarm import acknowledgements, notifiers
 from flota.manager.raft.interface import NoQuorum
-from flota.specs.problems import is_advice
+from flota.specs.messages.problems import is_advice
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Node
 from flota.v1.problems_pb2 import AcknowledgeProblemsRequest, Problem

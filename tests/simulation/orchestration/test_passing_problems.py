@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.specs import versions

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from flota.manager.volumes.tracking.bind_tracker import BindTracker
-from flota.model.task_states import is_wanted
+from flota.specs.task_states import is_wanted
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 from tests.examples import EXPLORED, slow, soak
 from tests.simulation.orchestration.storage_plans import file, swarm

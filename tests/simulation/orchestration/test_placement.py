@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.control.explain import Explaining
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.problems.model import View

@@ -5,11 +5,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from flota.manager.operations import acknowledgements
+from flota.manager.operations.swarm import acknowledgements
 from flota.manager.problems import catalogue
 from flota.manager.problems.loop import Problems
 from flota.manager.problems.model import each_service
-from flota.specs.problems import is_advice, state_word
+from flota.specs.messages.problems import is_advice, state_word
 from flota.v1.problems_pb2 import AcknowledgeProblemsRequest, PastProblem
 from tests.simulation.orchestration.scheduled import jobs
 from tests.simulation.scenes import on_virtual_time

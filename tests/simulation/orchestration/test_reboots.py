@@ -5,7 +5,7 @@ import inspect
 
 import pytest
 
-from flota.manager.bootstrap import begin_anew
+from flota.manager.cluster.bootstrap import begin_anew
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.reboots_pb2 import CancelRebootsRequest, PlannedTask
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState

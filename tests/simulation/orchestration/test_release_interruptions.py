@@ -8,8 +8,8 @@ import asyncio
 import pytest
 
 from flota.manager.control.services import update_as_requested
-from flota.manager.operations import services, update_controls
-from flota.manager.operations.sleep import put_to_sleep
+from flota.manager.operations.services import services, update_controls
+from flota.manager.operations.services.sleep import put_to_sleep
 from flota.manager.volumes.handover.groups import group_of
 from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import UpdateServiceRequest

@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from flota.manager.operations import services, update_controls
-from flota.model.task_states import is_replica
+from flota.manager.operations.services import services, update_controls
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.releases import Releases

@@ -5,8 +5,8 @@ import copy
 
 import pytest
 
-from flota.manager.clock import seconds
-from flota.manager.operations import services
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.services import services
 from flota.specs.rollout import updates
 from flota.v1.types_pb2 import TaskState
 from tests.simulation.orchestration.default_stack import deploy, running, stack

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from flota.manager.availability import is_flapping
 from flota.manager.control.tasks import shown_with_node
+from flota.manager.reports.availability import is_flapping
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, UpdateConfig, UpdateStatus
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
 from tests.simulation.orchestration.stories import another, away, seconds_to_replacement_task, story

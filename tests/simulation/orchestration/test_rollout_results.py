@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.manager.operations import update_status
+from flota.manager.operations.updates import update_status
 from flota.manager.orchestrator import loop
 from flota.manager.orchestrator.rollout import dependencies
 from flota.manager.orchestrator.rollout.results import evaluated

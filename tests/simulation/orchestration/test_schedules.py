@@ -8,12 +8,13 @@ from zoneinfo import ZoneInfo
 import pytest
 from google.protobuf import text_format
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.control.event_summaries import summarize
-from flota.manager.operations import runs, secrets_and_configs, services
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import runs, services
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, OutOfSequence, PermissionDenied
 from flota.specs.rollout.status import evaluate, is_converged
-from flota.specs.schedules import schedule_warnings
+from flota.specs.services.schedules import schedule_warnings
 from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.types_pb2 import Annotations, NodeState, TaskState
 from flota.v1.users_pb2 import User, UserRole

@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock
 from flota.manager.dispatcher.images.grants import is_granted, last_node_to_run
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.replicator import ImageReplicator
-from flota.model.image_references import ImageReference
 from flota.rpc.errors import PermissionDenied
-from flota.specs.image_ownership import pull_receipt
+from flota.specs.images.image_ownership import pull_receipt
+from flota.specs.images.image_references import ImageReference
 from flota.v1.images_pb2 import HeldImage, HeldImages
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import VolumeHome

@@ -6,12 +6,13 @@ import copy
 import pytest
 
 from flota.manager.controllers.stacks import members, release
-from flota.manager.operations import git_sync, services, sleep, update_controls
-from flota.manager.operations.statuses import status_of
-from flota.model.task_states import is_release
+from flota.manager.operations.services import services, sleep, update_controls
+from flota.manager.operations.services.statuses import status_of
+from flota.manager.operations.swarm import git_sync
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.services.replicas import tasks_to_run
-from flota.specs.stack_releases import shown, summary
+from flota.specs.stacks.stack_releases import shown, summary
+from flota.specs.task_states import is_release
 from flota.stacks import plan
 from flota.v1.stack_pb2 import ON_FAILURE_HOLD, ON_FAILURE_ROLLBACK, DeployInput
 from flota.v1.types_pb2 import TaskState

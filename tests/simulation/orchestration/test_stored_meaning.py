@@ -6,7 +6,7 @@ import copy
 import pytest
 
 from flota.manager.migrations import migrate
-from flota.manager.operations import git_sync
+from flota.manager.operations.swarm import git_sync
 from flota.manager.recovery.state import prepare_state
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.swaps import swapped_volumes

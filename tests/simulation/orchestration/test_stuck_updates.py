@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.manager.operations import update_status
+from flota.manager.operations.updates import update_status
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, TaskState, UpdateStatus
 from tests.simulation.orchestration.verdicts import (
     COMPLETED,

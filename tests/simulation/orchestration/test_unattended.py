@@ -9,17 +9,18 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from flota.cli.output.services import replicas
-from flota.client.rollout import release_facts
+from flota.client.text.rollout import release_facts
 from flota.integrations.git import GitError
 from flota.manager.access.owners import caller_of
 from flota.manager.control.services import Services, update_as_requested
 from flota.manager.controllers.notifications.deploys import successful_deploys
 from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.controllers.stacks.planning import make_plan
-from flota.manager.operations import git_sync, services, sleep, update_controls
+from flota.manager.operations.services import services, sleep, update_controls
+from flota.manager.operations.swarm import git_sync
 from flota.rpc.errors import PermissionDenied
 from flota.specs.findings import Finding, Severity
-from flota.specs.problems import is_advice
+from flota.specs.messages.problems import is_advice
 from flota.specs.services.service_tasks import is_asleep
 from flota.v1.control_pb2 import ListServiceStatusesRequest, UpdateServiceRequest
 from flota.v1.releases_pb2 import SOURCE_FAULT_GIT_CREDENTIALS

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from flota.manager.control.tasks import shown_with_node
-from flota.manager.operations.statuses import status_of
+from flota.manager.operations.services.statuses import status_of
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import (
     NodeAvailability,

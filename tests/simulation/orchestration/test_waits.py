@@ -10,12 +10,13 @@ import json
 
 import pytest
 
-from flota.manager import time_slicing
 from flota.manager.access.owners import caller_of
-from flota.manager.clock import seconds
+from flota.manager.clocks import time_slicing
+from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.stacks import lock, release
 from flota.manager.controllers.stacks.admission import Submission
-from flota.manager.operations import networks, services
+from flota.manager.operations.networks import networks
+from flota.manager.operations.services import services
 from flota.specs.rollout import slots, updates
 from flota.specs.rollout.drains import drain_of
 from flota.specs.services.convergence import Convergence

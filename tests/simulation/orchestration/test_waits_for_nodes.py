@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.model.task_states import is_replica
+from flota.specs.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.followed import followed
 from tests.simulation.orchestration.shop import Shop, app, file, version_of

@@ -3,8 +3,8 @@
 import asyncio
 from dataclasses import dataclass
 
-from flota.manager.clock import seconds
-from flota.model.task_states import is_release
+from flota.manager.clocks.clock import seconds
+from flota.specs.task_states import is_release
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.types_pb2 import TaskState
 from tests.simulation.orchestration.followed import Followed, Servers, digest

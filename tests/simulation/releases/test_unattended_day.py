@@ -3,7 +3,7 @@
 import pytest
 
 from flota.manager.controllers.stacks import admission
-from flota.manager.operations import services, sleep
+from flota.manager.operations.services import services, sleep
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.releases import unattended
 from tests.simulation.releases.shop import Violation

@@ -9,10 +9,11 @@ import json
 from contextlib import suppress
 from random import Random
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.control.services import update_as_requested
 from flota.manager.controllers.notifications.deploys import successful_deploys
-from flota.manager.operations import git_sync, services, sleep
+from flota.manager.operations.services import services, sleep
+from flota.manager.operations.swarm import git_sync
 from flota.rpc.errors import FailedPrecondition, OutOfSequence
 from flota.specs.rollout.updates import is_rolling_back
 from flota.v1.control_pb2 import UpdateServiceRequest

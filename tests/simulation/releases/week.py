@@ -10,10 +10,11 @@ from contextlib import suppress
 from random import Random
 
 from flota.manager.controllers.stacks import release
-from flota.manager.operations import git_sync, services, update_controls
-from flota.model.task_states import is_replica
+from flota.manager.operations.services import services, update_controls
+from flota.manager.operations.swarm import git_sync
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.git_sync import state_of
+from flota.specs.stacks.git_sync import state_of
+from flota.specs.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.followed import digest, followed
 from tests.simulation.releases.shop import Commit, Layout, Shop, name_of, tag_of

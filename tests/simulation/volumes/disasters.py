@@ -31,7 +31,7 @@ from flota.v1.objects_pb2 import Secret
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from flota.v1.volumes_pb2 import CreateNodeVolumeRequest, RemoveNodeVolumeRequest
-from flota.worker.runtime import processes
+from flota.worker.runtime.execution import processes
 from flota.worker.volumes import calls as volume_calls
 from flota.worker.volumes import identities, store
 from flota.worker.volumes.backups import calls as backup_calls

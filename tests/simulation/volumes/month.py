@@ -8,10 +8,11 @@ import copy
 from contextlib import asynccontextmanager
 
 from flota.manager.control.backups import Backups
-from flota.manager.operations import Operations, runs
+from flota.manager.operations import Operations
+from flota.manager.operations.services import runs
 from flota.manager.recovery.calls import RecoveryCalls
-from flota.model.volumes.volume_moves import is_unfinished
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP, parse_backup
+from flota.specs.volumes.volume_moves import is_unfinished
 from flota.v1.backups_pb2 import BackUpRequest, RestoreVolumeRequest, UndoRestoreRequest
 from flota.v1.control_pb2 import CreateBackupRequest
 from flota.v1.objects_pb2 import Secret

@@ -17,7 +17,7 @@ import math
 import os
 from collections import defaultdict
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from tests.simulation.orchestration.rules import BrokenRule
 
 

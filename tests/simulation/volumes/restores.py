@@ -19,7 +19,7 @@ from collections import defaultdict
 from contextlib import asynccontextmanager
 from unittest.mock import patch
 
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.homes.placement import replaced_volumes
 from flota.manager.homes.placement.users import services_naming, writers_of_copies
 from flota.manager.volumes.copies import pruning

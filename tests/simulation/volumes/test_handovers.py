@@ -6,8 +6,8 @@ from unittest.mock import patch
 import pytest
 
 from flota.manager.volumes.moves import writes
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.errors import Unavailable
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.worker.volumes.transfer import journal
 from tests.simulation.orchestration.homes import machines
 from tests.simulation.volumes.handover_scenes import lost_rows, stored, with_two_volumes, writers

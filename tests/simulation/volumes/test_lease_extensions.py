@@ -12,8 +12,8 @@ import pytest
 from flota.base.background import cancel
 from flota.manager.volumes.leases import WriterLeases
 from flota.manager.volumes.leases.extensions import LeaseExtensions
-from flota.model.task_states import is_terminal
 from flota.rpc.errors import Unavailable
+from flota.specs.task_states import is_terminal
 from flota.specs.volumes.copies import margin
 from flota.v1.raft_pb2 import Entry
 from flota.v1.volume_copies_pb2 import RenewLeasesResponse

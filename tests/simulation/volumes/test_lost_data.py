@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.backup_syntax import parse_backup
 from flota.v1.backups_pb2 import RestoreVolumeRequest

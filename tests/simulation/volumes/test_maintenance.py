@@ -8,9 +8,9 @@ import pytest
 from flota.manager.access.owners import caller_of
 from flota.manager.control.one_offs import create_run_task
 from flota.manager.operations import Operations
-from flota.model.ids import new_id
-from flota.model.task_states import is_one_off, is_replica, is_terminal
+from flota.specs.ids import new_id
 from flota.specs.syntax.mounts import parse_mount
+from flota.specs.task_states import is_one_off, is_replica, is_terminal
 from flota.v1.control_pb2 import CreateRunTaskRequest
 from flota.v1.types_pb2 import NodePressure, RestartPolicy, UpdateStatus
 from flota.v1.users_pb2 import Owner

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from flota.manager.volumes.moves import writes
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import Driver, Mount, NodePressure
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, RetireVolumeRequest

@@ -15,9 +15,9 @@ from random import Random
 
 import pytest
 
-from flota.cli.recovery import decisions, evidence, inventory, steps
-from flota.cli.recovery.backup_selection import choose_sources
-from flota.cli.recovery.catalog import Catalog
+from flota.admin.recovery import decisions, evidence, inventory, steps
+from flota.admin.recovery.backup_selection import choose_sources
+from flota.admin.recovery.catalog import Catalog
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.snapshots import choose
 from flota.manager.recovery import state as first_state

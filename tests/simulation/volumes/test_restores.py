@@ -5,9 +5,9 @@ import copy
 
 import pytest
 
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes import history
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import RetireVolumeRequest
 from flota.worker.volumes import histories
 from flota.worker.volumes.copy_store import Copies

@@ -6,8 +6,8 @@ A pass takes time, and aborts midway when either machine is gone or the link bet
 import asyncio
 from contextlib import asynccontextmanager, closing, contextmanager
 
-from flota.model.error_reasons import Reason
 from flota.rpc.errors import Unavailable
+from flota.specs.messages.error_reasons import Reason
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, TransferPeer
 from flota.worker.volumes.copies.snapshots import NoState
 from flota.worker.volumes.transfer import frames, helper, incoming, journal, references, sessions

@@ -7,7 +7,7 @@ import sys
 
 from tests.unit.sources import modules, package_of
 
-LAZY_PACKAGES = {"flota.cli", "flota.client"}
+LAZY_PACKAGES = {"flota.admin", "flota.cli", "flota.client", "flota.terminal"}
 
 
 @functools.cache
@@ -42,9 +42,9 @@ def test_lazy_imports_replace_imports_for_the_type_checker():
 def test_resolving_also_imports_what_a_lazily_imported_module_imports_lazily():
     code = """
 import sys
-import flota.client.targets
+import flota.client.connection.targets
 from flota.base.lazy_imports import resolve_lazy_imports
-chain = ["flota.client.contexts", "flota.client.formatting", "difflib"]
+chain = ["flota.client.connection.contexts", "flota.client.text.formatting", "difflib"]
 print([name in sys.modules for name in chain])
 resolve_lazy_imports()
 print([name in sys.modules for name in chain])

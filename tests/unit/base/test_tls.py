@@ -32,7 +32,7 @@ from flota.worker.logs.shipping.loki import _pool
 _pool({"loki-url": url, "loki-tls-ca-file": authority}, 30).request("GET", url, retries=False)""",
     "single sign-on": """
 import requests
-from flota.dashboard.sign_on import _Roots
+from flota.dashboard.access.sign_on import _Roots
 session = requests.Session()
 session.mount("https://", _Roots(open(authority).read()))
 session.get(url)""",

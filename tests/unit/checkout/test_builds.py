@@ -16,8 +16,8 @@ from flota.base.files.fingerprints import fingerprint
 from flota.checkout.builds import _build, _check, _check_fetched, _digest, _dockerfile, _with_commit
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
-from flota.client.build_context import digest_of
-from flota.client.building import Options
+from flota.client.images.build_context import digest_of
+from flota.client.images.building import Options
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.builds import Build
 from flota.v1.local_pb2 import BuildImageMessage
@@ -89,7 +89,7 @@ async def test_old_files_of_a_working_tree_get_the_time_of_the_build(tmp_path: P
     for name in ("kept", "sent"):
         (tmp_path / name).touch()
         os.utime(tmp_path / name, (5, 5))
-    monkeypatch.setattr("flota.client.building.exchange", node)
+    monkeypatch.setattr("flota.client.images.building.exchange", node)
     times, began, session = {}, int(time.time()), AsyncMock()
     one = replace(build_of(tmp_path), inline="FROM scratch")
     await _build(session, "shop", one, Options(), Checkout(None, tmp_path), BuildOutput())

@@ -110,7 +110,7 @@ def flota(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest
     monkeypatch.delenv("FLOTA_DEBUG", raising=False)
     monkeypatch.setenv("COLUMNS", "200")
     # Tests never query DNS: every host resolves to m1, the first node.
-    monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: {"10.0.0.1"})
+    monkeypatch.setattr("flota.client.routing.route_hosts.look_up", lambda host: {"10.0.0.1"})
 
     def run(*argv: str) -> Ran:
         capfd.readouterr()
@@ -130,6 +130,6 @@ def made_packages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         made.append(architecture)
         return deb(folder / f"{architecture}.deb", version, architecture)
 
-    monkeypatch.setattr("flota.cli.packaging.versions.version_of", lambda name: "3.0")
-    monkeypatch.setattr("flota.cli.upgrade.packages.make_package", make_package)
+    monkeypatch.setattr("flota.admin.packaging.versions.version_of", lambda name: "3.0")
+    monkeypatch.setattr("flota.admin.upgrade.packages.make_package", make_package)
     return made

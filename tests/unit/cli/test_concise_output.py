@@ -2,13 +2,13 @@
 
 import pytest
 
-from flota.cli.output.narrow_tables import one_line_each
-from flota.dashboard.overview import counted
+from flota.dashboard.overview.overview import counted
+from flota.specs.messages.wording import brief
 from flota.specs.rules.task import unmeetable
 from flota.specs.services.task_warnings import about_open_ports
-from flota.specs.wording import brief
 from flota.stacks.plan import Change, differences
 from flota.stacks.port_changes import condensed
+from flota.terminal.output.narrow_tables import one_line_each
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.types_pb2 import Placement

@@ -15,12 +15,11 @@ from pathlib import Path
 import grpc
 import pytest
 
-from flota.cli.output.tasks import print_tasks
 from flota.cli.swarm.all_nodes import ask_all
-from flota.client import contexts, credentials
+from flota.client.connection import contexts, credentials
+from flota.client.connection.targets import target_of
 from flota.client.errors import Forbidden, Refused
 from flota.client.session import connect
-from flota.client.targets import target_of
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.access.users import Users
 from flota.manager.ca import rotation
@@ -30,6 +29,7 @@ from flota.rpc.auth.key_requests import create_request, request_for
 from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.rpc.servers import node_server
 from flota.rpc.staleness import mark_stale
+from flota.terminal.output.tasks import print_tasks
 from flota.v1 import control_pb2_grpc, users_pb2_grpc
 from flota.v1.control_pb2 import GetClusterRequest, GetClusterResponse, ListNetworksResponse
 from flota.v1.specs_pb2 import CaConfig
@@ -116,7 +116,7 @@ def test_an_invitation_is_single_use_and_works_despite_a_dead_manager(flota: Flo
     added = flota("context", "add", "--use", "prod", line, f"tcp://{free_address()}")
     assert (added.status, added.out) == (0, "prod\n"), added.err
     assert (contexts.load("prod").directory / "key.pem").stat().st_mode & 0o777 == 0o600
-    monkeypatch.setattr("flota.client.invitations._TIMEOUT", 1.0)
+    monkeypatch.setattr("flota.client.users.invitations._TIMEOUT", 1.0)
     again = flota("context", "add", "second", line)
     assert again.status == 1
     assert "it was used, withdrawn or has expired" in again.err
@@ -170,7 +170,7 @@ def test_a_partitioned_manager_is_the_last_resort(flota: Flota, port: Port, monk
         contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{port.address}")))
         assert flota("-c", "ann", "network", "ls", "-q") == flota("network", "ls", "-q")
         # Only a manager with a leader can refuse an invitation, so the error here is the lost quorum.
-        monkeypatch.setattr("flota.client.invitations._TIMEOUT", 1.0)
+        monkeypatch.setattr("flota.client.users.invitations._TIMEOUT", 1.0)
         start_of = invited(flota, port, "ben").partition("@")[0]
         assert "no quorum" in flota("context", "add", "ben", f"{start_of}@{cut_off},{free_address()}").err
     finally:
@@ -178,7 +178,7 @@ def test_a_partitioned_manager_is_the_last_resort(flota: Flota, port: Port, monk
 
 
 def test_an_invitation_expires_and_authorizes_no_other_call(flota: Flota, port: Port) -> None:
-    from flota.client.invitations import Invitation
+    from flota.client.users.invitations import Invitation
     from flota.rpc.auth.tokens import JoinToken, joiner_certificate
     from flota.rpc.channels import join_channel
     from flota.v1.control_pb2 import GetJoinTokensRequest
@@ -508,7 +508,7 @@ def test_a_stack_is_found_although_ids_begin_with_its_name(swarm: Daemon, flota:
 
 
 def test_the_replacement_of_a_crashed_task_is_shown_as_restarting(working: Daemon, flota: Flota, capfd) -> None:
-    from flota.client.summaries import waiting_note
+    from flota.client.text.summaries import waiting_note
     from flota.specs.rollout.slots import state_word
 
     flota("service", "create", "-d", "--name", "bad", "--restart-delay", "1h", "crash")

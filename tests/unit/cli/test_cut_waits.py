@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.cli.failures import CommandFailed
 from flota.cli.main import main
 from flota.client.session import Session
 from flota.manager.controllers.git_sync.loop import FollowedStacks
+from flota.terminal.failures import CommandFailed
 from flota.v1.backups_pb2 import BackupStatus, ListBackupStatusesResponse, RestoreVolumeResponse
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.releases_pb2 import Gate
@@ -65,7 +65,7 @@ WAITS = {
 # Commands that wait for a node's work: their arguments, and the function or call that waits.
 NODE_WAITS = {
     "node handover": ("", "flota.client.session.Session.agent"),
-    "recover": ("", "flota.cli.recovery.run.recover"),
+    "recover": ("", "flota.admin.recovery.run.recover"),
     "run": ("-d web true", "flota.cli.streams.one_off.find_service"),
     "volume backup create": ("data", "flota.cli.volumes.backups.create"),
     "volume export": ("-o data.tar data", "flota.cli.volumes.data.export_volume"),
@@ -77,7 +77,7 @@ STREAMS = {
     "run": ("web true", "flota.cli.streams.one_off.find_service"),
     "volume export": ("data", "flota.cli.volumes.data.export_volume"),
     "cp": ("web:/srv -", "flota.cli.commands.cp.download"),
-    "exec": ("web true", "flota.cli.streams.exec_session.Conversation.hold"),
+    "exec": ("web true", "flota.terminal.streams.exec_session.Conversation.hold"),
 }
 # The leader applies the --timeout of this command, and no controller runs here.
 WITHOUT_OWN_TIMEOUT = {"node reboot"}

@@ -12,7 +12,7 @@ from flota.docker_api.backend import Backend
 from flota.docker_api.endpoints.routes import ROUTES
 from flota.docker_api.server import application
 from flota.manager.homes.placement import lost_writers
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
 from flota.stacks.model import Stack
 from flota.v1.objects_pb2 import Task
 from tests.unit.cli.conftest import Ran

@@ -4,7 +4,7 @@ import pytest
 
 from flota.cli.arguments.destinations import atomic_file
 from flota.cli.commands.backup import replacing
-from flota.cli.failures import CommandFailed
+from flota.terminal.failures import CommandFailed
 
 
 @pytest.mark.parametrize("writer", [replacing, atomic_file])

@@ -8,7 +8,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from flota.docker_api.backend import Backend
 from flota.docker_api.endpoints import networks, secrets, services
 from flota.docker_api.server import application
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
 from flota.v1.objects_pb2 import Config, Secret
 from tests.unit.cli.stacks import deploy, write
 

@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from flota.cli.main import main
-from flota.cli.output.colours import painted
-from flota.cli.output.screen import echo, guarded, order
-from flota.cli.output.tables import Column, print_rows
+from flota.terminal.output.colours import painted
+from flota.terminal.output.screen import echo, guarded, order
+from flota.terminal.output.tables import Column, print_rows
 from flota.v1.types_pb2 import TaskState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon

@@ -10,17 +10,17 @@ from grpc.aio import AioRpcError, Metadata
 from ruamel.yaml import YAML
 
 from flota.cli.commands.migrate import _first_refusal
-from flota.cli.help.next_steps import with_next_step
-from flota.cli.output.objects import print_object
 from flota.client.session import connect, failure_of
 from flota.docker_api.endpoints.build import _next
 from flota.docker_api.migration import Step
 from flota.manager.access.permissions import needs_role, not_own
-from flota.model.error_reasons import Reason
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, NotFound, ResourceExhausted, error_from
 from flota.rpc.trailers import forwarded_trailers, trailers_of
 from flota.specs.dockerfile.parser import DockerfileError, parse
+from flota.specs.messages.error_reasons import Reason
+from flota.terminal.next_steps import with_next_step
+from flota.terminal.output.objects import print_object
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.users_pb2 import UserRole

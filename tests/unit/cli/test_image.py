@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.output.progress_bar import ProgressBar
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
+from flota.terminal.output.progress_bar import ProgressBar
 from flota.v1.local_pb2 import Image
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.client.build_context import Ignored, tar_of
 from flota.client.errors import ClientError
+from flota.client.images.build_context import Ignored, tar_of
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 

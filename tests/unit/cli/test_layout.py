@@ -11,12 +11,12 @@ from ruamel.yaml import YAML
 from flota.cli.help import sections
 from flota.cli.main import root
 from flota.cli.manual import walk
-from flota.cli.output.narrow_tables import fitted
-from flota.cli.output.sizes import listed_size
-from flota.cli.output.tables import Column, print_rows
-from flota.cli.output.wrapping import columns_of, remedy_lines, wrapped
-from flota.cli.progress import PlainDisplay
 from flota.specs.services.convergence import Progress, TaskLine
+from flota.terminal.output.narrow_tables import fitted
+from flota.terminal.output.sizes import listed_size
+from flota.terminal.output.tables import Column, print_rows
+from flota.terminal.output.wrapping import columns_of, remedy_lines, wrapped
+from flota.terminal.progress.progress import PlainDisplay
 from flota.v1.types_pb2 import NodeRole, TaskState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon

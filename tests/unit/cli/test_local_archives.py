@@ -6,8 +6,8 @@ import tarfile
 
 import pytest
 
-from flota.cli.failures import CommandFailed
-from flota.cli.streams.local_archives import extract, pack, target_of
+from flota.terminal.failures import CommandFailed
+from flota.terminal.streams.local_archives import extract, pack, target_of
 
 FILE, DIRECTORY, SYMLINK, LINK = tarfile.REGTYPE, tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE
 

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.help import habits, sections
-from flota.cli.help.next_steps import with_next_step
-from flota.client.lines import error_line
-from flota.model.error_reasons import Reason
+from flota.cli.help import sections
+from flota.client.text.lines import error_line
 from flota.rpc.auth.callers import Caller
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.volumes.missing_source import remedy
+from flota.terminal import habits
+from flota.terminal.next_steps import with_next_step
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.users_pb2 import UserRole
 from tests.unit.cli.commands import ALL

@@ -6,7 +6,7 @@ import copy
 import pytest
 
 from flota.client.errors import ClientError
-from flota.client.image_pins import keep_mounts_pinned
+from flota.client.images.image_pins import keep_mounts_pinned
 from flota.client.stacks.building import run_builds, use_images
 from flota.specs.services.task_images import for_node, images_of
 from flota.stacks.build_architectures import Swarm

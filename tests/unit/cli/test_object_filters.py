@@ -4,9 +4,9 @@ import pytest
 
 from flota.cli.arguments.filters import Filters
 from flota.cli.arguments.object_filters import matching_names, matching_tasks
-from flota.cli.output.objects import print_objects
 from flota.specs.docker_api import responses
 from flota.specs.docker_api.swarm_filters import NETWORKS, AnyNetwork
+from flota.terminal.output.objects import print_objects
 from flota.v1.objects_pb2 import Config, Network, Task
 
 

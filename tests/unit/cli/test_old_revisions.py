@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from flota.manager.dispatcher.images.needed import NeededImages
-from flota.specs.image_ownership import namespace_of
+from flota.specs.images.image_ownership import namespace_of
 from flota.v1.types_pb2 import NodeState
 from tests.unit.cli.stacks import deploy, write
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from flota.cli.failures import CommandFailed
 from flota.cli.streams.one_off import exit_status, kill_reason
+from flota.terminal.failures import CommandFailed
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime.container import Exit
 

@@ -19,7 +19,7 @@ import pytest
 from flota.base import conditions
 from flota.manager.alerts.loop import Notifications
 from flota.manager.controllers.roles import RoleManager
-from flota.manager.operations.notifiers import create_notifier
+from flota.manager.operations.swarm.notifiers import create_notifier
 from flota.manager.problems.catalogue import CODES, SWARM_RULES
 from flota.manager.problems.metrics import ProblemMetrics
 from flota.manager.raft.rejoin import report_conflicting_logs

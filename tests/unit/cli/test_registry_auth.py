@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from flota.cli.session import warn
 from flota.client.errors import ClientError
-from flota.client.registry_auth import credentials_for, registry_of, store
+from flota.client.images.registry_auth import credentials_for, registry_of, store
+from flota.terminal.session import warn
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.operations import services
+from flota.manager.operations.services import services
 from flota.specs.services.task_templates import example_task, is_limited, name_templates
 from tests.unit.cli.stacks import deploy, write
 

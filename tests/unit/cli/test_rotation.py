@@ -16,12 +16,12 @@ from functools import cache
 import pytest
 
 from flota.manager.dispatcher.networks.reverse_proxies import ReverseProxies
-from flota.manager.operations.git_sync import secret_data
-from flota.manager.operations.routes import catalog_of
-from flota.model.routes.reverse_proxy import CERTIFICATE, MIDDLEWARES, PAGE, PURPOSE, USERS
+from flota.manager.operations.admission.routes import catalog_of
+from flota.manager.operations.swarm.git_sync import secret_data
 from flota.rpc.auth.callers import current_caller
-from flota.specs.ownership import BACKUP_SECRET
+from flota.specs.access.ownership import BACKUP_SECRET
 from flota.specs.routing.resolving import resolve
+from flota.specs.routing.reverse_proxy import CERTIFICATE, MIDDLEWARES, PAGE, PURPOSE, USERS
 from flota.specs.services.secret_variables import find_secret
 from flota.specs.versions import ACTIVATED
 from flota.stacks import fingerprint, model, records

@@ -13,8 +13,8 @@ import pytest
 from flota.manager.certificates.settings import settings_of
 from flota.manager.controllers.acme import records
 from flota.manager.controllers.acme.plan import Failure
-from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.specs.rollout.lifecycle import is_started_and_healthy
+from flota.specs.routing.reverse_proxy import CERTIFICATE, PURPOSE
 from tests.certificates import certificate_for
 from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon

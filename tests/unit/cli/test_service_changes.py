@@ -12,12 +12,12 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout
 
 import pytest
 
-from flota.cli import progress
 from flota.cli.main import main
-from flota.cli.output import repeats
 from flota.client import lookup, services
 from flota.client.waiting import Waiter
 from flota.specs.constraints import KEYS
+from flota.terminal.output import repeats
+from flota.terminal.progress import progress
 from flota.v1.control_pb2 import RemoveServiceRequest
 from flota.v1.objects_pb2 import Service
 from tests.unit.cli.conftest import Flota, Ran, on_terminal, with_defaults

@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from flota.cli.arguments.environment import read_environment
-from flota.cli.failures import BadFlag
+from flota.terminal.failures import BadFlag
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.unit.cli.service_flags import created, updated
 

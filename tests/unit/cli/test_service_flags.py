@@ -8,9 +8,9 @@ import pytest
 from google.protobuf import text_format
 
 from flota.cli.commands.service_create import create
-from flota.cli.failures import describe
 from flota.cli.service.flags import changed_spec
 from flota.client.errors import InvalidInput
+from flota.terminal.failures import describe
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.unit.cli.service_flags import created, updated
 

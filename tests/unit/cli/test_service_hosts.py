@@ -25,7 +25,7 @@ def test_hosts_that_do_not_resolve_to_a_node_cause_a_warning(
             raise OSError("Name or service not known")
         return answers[host]
 
-    monkeypatch.setattr("flota.client.route_hosts.look_up", look_up)
+    monkeypatch.setattr("flota.client.routing.route_hosts.look_up", look_up)
     hosts = (*answers, "new.example.com", "*.example.com", "/any")
     done = flota(*QUIET, "--name", "web", *(word for host in hosts for word in ("--route", host)), "busybox")
     assert done.status == 0
@@ -46,8 +46,8 @@ def test_a_slow_dns_lookup_times_out_with_a_warning(
     swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     over = threading.Event()
-    monkeypatch.setattr("flota.client.route_hosts._LIMIT", 0.01)
-    monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: {str(over.wait(60))})
+    monkeypatch.setattr("flota.client.routing.route_hosts._LIMIT", 0.01)
+    monkeypatch.setattr("flota.client.routing.route_hosts.look_up", lambda host: {str(over.wait(60))})
     done = flota(*QUIET, "--name", "web", "--route", "slow.example.com", "busybox")
     over.set()
     assert done.status == 0
@@ -57,7 +57,7 @@ def test_a_slow_dns_lookup_times_out_with_a_warning(
 def test_a_stack_deploy_checks_only_the_hosts_of_new_routes(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flota.client.route_hosts.look_up", lambda host: set())
+    monkeypatch.setattr("flota.client.routing.route_hosts.look_up", lambda host: set())
     file = tmp_path / "compose.yml"
 
     def deployed(*hosts: str) -> list[str]:

@@ -8,9 +8,9 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from flota.cli.arguments.filters import Filters
-from flota.cli.interrupts import WaitTimedOut, continue_in_background, wait_limit
 from flota.cli.main import root
-from flota.cli.output.tables import print_rows
+from flota.terminal.interrupts import WaitTimedOut, continue_in_background, wait_limit
+from flota.terminal.output.tables import print_rows
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from flota.cli.service import shortfalls
 from flota.client.watch import View
 from flota.specs.rollout.status import evaluate
+from flota.terminal.progress import shortfalls
 from flota.v1.objects_pb2 import Service
 
 

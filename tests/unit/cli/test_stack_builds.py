@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.client.image_pins import keep_mounts_pinned
+from flota.client.images.image_pins import keep_mounts_pinned
 from flota.client.stacks.building import run_builds, use_images
 from flota.stacks.build_architectures import Swarm
 from flota.stacks.errors import ComposeError

@@ -4,7 +4,7 @@ import copy
 
 import pytest
 
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
 from tests.unit.cli.stacks import deploy, write
 
 pytestmark = pytest.mark.slow

@@ -2,9 +2,9 @@
 
 import pytest
 
-from flota.cli.failures import BadFlag
-from flota.cli.streams.terminal import detach_keys
 from flota.specs.syntax.detach_keys import USUAL, Detaching
+from flota.terminal.failures import BadFlag
+from flota.terminal.streams.terminal import detach_keys
 
 
 def test_detach_keys_are_parsed() -> None:

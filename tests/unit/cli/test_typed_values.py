@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from flota.cli.typed_values import as_typed
+from flota.terminal.typed_values import as_typed
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 

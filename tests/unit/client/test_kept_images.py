@@ -3,7 +3,7 @@
 import pytest
 
 from flota.base.wall_time import wall_time_ns
-from flota.client import image_pins
+from flota.client.images import image_pins
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.specs_pb2 import ServiceSpec
 

@@ -11,10 +11,10 @@ import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
 
-from flota.cli.session import Session
-from flota.dashboard.actions import JOBS
-from flota.dashboard.pages import CLUSTER
+from flota.dashboard.rendering.actions import JOBS
+from flota.dashboard.rendering.pages import CLUSTER
 from flota.dashboard.serving import VISITORS, make_app
+from flota.terminal.session import Session
 from flota.v1.control_pb2 import CreateServiceRequest
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.addresses import free_address

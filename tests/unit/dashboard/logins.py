@@ -2,8 +2,8 @@
 
 import re
 
-from flota.dashboard.authentication import SESSION_COOKIE
-from flota.specs.dashboard import ROLES
+from flota.dashboard.access.authentication import SESSION_COOKIE
+from flota.specs.access.dashboard import ROLES
 from flota.v1.users_pb2 import InviteUserRequest
 from tests.unit.dashboard.conftest import Site
 

@@ -6,11 +6,11 @@ import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
 
-from flota.cli.session import Session
-from flota.dashboard.authentication import UserSessions
+from flota.dashboard.access.authentication import UserSessions
 from flota.dashboard.serving import make_app
-from flota.specs.dashboard import parse_group
-from flota.specs.ownership import STACK
+from flota.specs.access.dashboard import parse_group
+from flota.specs.access.ownership import STACK
+from flota.terminal.session import Session
 from flota.v1.control_pb2 import CreateServiceRequest, GetClusterRequest, UpdateClusterRequest
 from flota.v1.specs_pb2 import ServiceSpec, SignOnConfig
 from tests.unit.cli.daemon import Daemon

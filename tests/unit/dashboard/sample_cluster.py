@@ -1,6 +1,6 @@
 """A small cluster for tests of view models."""
 
-from flota.dashboard.cluster import Tables
+from flota.dashboard.state.cluster import Tables
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState
 

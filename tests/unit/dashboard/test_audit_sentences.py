@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.client.audit_sentences import change_sentence, sentence
+from flota.client.text.audit_sentences import change_sentence, sentence
 from flota.rpc.handler_runner import RECORDED
 from flota.v1.audit_pb2 import AuditChange, AuditRecord
 

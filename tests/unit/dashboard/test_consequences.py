@@ -9,8 +9,8 @@ import pytest
 
 from flota.cli.main import main
 from flota.client.services import change
-from flota.dashboard.actions import JOBS
-from flota.dashboard.image_updates import take_newest
+from flota.dashboard.rendering.actions import JOBS
+from flota.dashboard.services.image_updates import take_newest
 from flota.v1.control_pb2 import CreateSecretRequest
 from flota.v1.stack_pb2 import Release
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState

@@ -4,12 +4,12 @@ import copy
 
 import pytest
 
-from flota.dashboard.image_updates import take_newest
+from flota.dashboard.services.image_updates import take_newest
 from flota.manager.access.redaction import shown
-from flota.model.routes.reverse_proxy import MIDDLEWARES, PURPOSE
 from flota.rpc.auth.callers import Caller, set_caller
-from flota.specs.dashboard import ROLES
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.dashboard import ROLES
+from flota.specs.access.ownership import SHARED, STACK
+from flota.specs.routing.reverse_proxy import MIDDLEWARES, PURPOSE
 from flota.stacks.last_deploys import LastDeploys
 from flota.stacks.records import pack
 from flota.v1.auth_pb2 import Caller as Kind

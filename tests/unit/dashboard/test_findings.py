@@ -14,16 +14,16 @@ from flota.client import nodes, services
 from flota.client.session import connect
 from flota.client.stacks import actions
 from flota.client.stacks.reporting import Options
-from flota.dashboard.actions import JOBS
+from flota.dashboard.rendering.actions import JOBS
 from flota.docker_api.backend import Backend
 from flota.docker_api.endpoints.services import ROUTES
 from flota.docker_api.server import application
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.findings import data, placement
 from flota.manager.findings import nodes as node_findings
-from flota.model.task_states import is_wanted
 from flota.specs.docker_api import responses
 from flota.specs.findings import Severity
+from flota.specs.task_states import is_wanted
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.translation.stack import translate
 from flota.v1.backups_pb2 import BackupTarget

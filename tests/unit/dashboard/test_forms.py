@@ -2,8 +2,8 @@
 
 import re
 
-from flota.dashboard.actions import JOBS
-from flota.dashboard.authentication import SESSION_COOKIE
+from flota.dashboard.access.authentication import SESSION_COOKIE
+from flota.dashboard.rendering.actions import JOBS
 from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.forms import Forms

@@ -3,8 +3,8 @@
 import html
 import re
 
-from flota.dashboard.listing import Listing
-from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE
+from flota.dashboard.rendering.listing import Listing
+from flota.specs.routing.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.objects_pb2 import Node, Secret
 from tests.unit.cli.stacks import QUICK

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from flota.client.lines import FailureReport
+from flota.client.text.lines import FailureReport
 from flota.dashboard import page_wording
-from flota.dashboard.actions import Job
-from flota.dashboard.addresses import ports_of
-from flota.dashboard.cluster import Tables
 from flota.dashboard.page_wording import for_page
-from flota.specs.stack_releases import ways_out
+from flota.dashboard.rendering.actions import Job
+from flota.dashboard.services.addresses import ports_of
+from flota.dashboard.state.cluster import Tables
+from flota.specs.stacks.stack_releases import ways_out
 from flota.v1.objects_pb2 import Node, Service, Task
 from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site

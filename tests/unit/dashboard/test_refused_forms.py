@@ -149,7 +149,7 @@ async def test_a_restore_that_fails_at_once_returns_to_its_form(
 
     monkeypatch.setattr(site.cluster.session.backups, "RestoreVolume", fail)
     monkeypatch.setattr(site.cluster.session.backups, "ListBackups", listed)
-    monkeypatch.setattr("flota.dashboard.volume_recovery.find_backups", lambda _: BackupStatus(volume="data"))
+    monkeypatch.setattr("flota.dashboard.volumes.volume_recovery.find_backups", lambda _: BackupStatus(volume="data"))
     path = "/resources/backups/b1/restore/s1"
     page = await site.post(path, back=path, **fields)
     assert re.findall(r'name="name" value="(\w*)"', page) == (

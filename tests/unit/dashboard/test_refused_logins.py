@@ -1,7 +1,8 @@
 """A sign-on that the provider accepts and the managers refuse."""
 
-from flota.dashboard import login, sign_on
-from flota.dashboard.authentication import SESSION_COOKIE
+from flota.dashboard.access import sign_on
+from flota.dashboard.access.authentication import SESSION_COOKIE
+from flota.dashboard.users import login
 from flota.v1.sessions_pb2 import OpenSessionRequest
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.routed import ISSUER, routed

@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from flota.dashboard.actions import JOBS
+from flota.dashboard.rendering.actions import JOBS
 from flota.manager.controllers.git_sync.loop import FollowedStacks
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.following_pb2 import FollowStackRequest
 from flota.v1.logs_pb2 import SubscribeLogsMessage
 from flota.v1.stack_pb2 import Release

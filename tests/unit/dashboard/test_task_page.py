@@ -3,8 +3,8 @@
 import re
 import time
 
-from flota.dashboard.pages import FIGURES
-from flota.dashboard.periods import STEP
+from flota.dashboard.rendering.pages import FIGURES
+from flota.dashboard.state.periods import STEP
 from flota.v1.tasks_pb2 import StatsResponse, TaskStats
 from tests.unit.dashboard.conftest import Site
 

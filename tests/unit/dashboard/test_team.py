@@ -15,14 +15,14 @@ from yarl import URL
 
 from flota.client import services
 from flota.client.errors import Refused
-from flota.dashboard import pages
-from flota.dashboard.actions import JOBS, Job, own_path
-from flota.dashboard.authentication import SESSION_COOKIE
-from flota.dashboard.sign_on import verified
+from flota.dashboard.access.authentication import SESSION_COOKIE
+from flota.dashboard.access.sign_on import verified
+from flota.dashboard.rendering import pages
+from flota.dashboard.rendering.actions import JOBS, Job, own_path
 from flota.manager.access import audit
-from flota.manager.clock import SystemClock
-from flota.specs.dashboard import ROLES, parse_group, rights_of
-from flota.specs.ownership import STACK
+from flota.manager.clocks.clock import SystemClock
+from flota.specs.access.dashboard import ROLES, parse_group, rights_of
+from flota.specs.access.ownership import STACK
 from flota.v1.audit_pb2 import AuditRecord
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.control_pb2 import (

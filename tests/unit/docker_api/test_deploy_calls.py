@@ -11,7 +11,7 @@ from flota.docker_api.backend import Backend
 from flota.docker_api.endpoints import images, services
 from flota.docker_api.http import nothing
 from flota.docker_api.server import application
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.control_pb2 import GetServiceRequest, UpdateServiceRequest
 from flota.v1.local_pb2 import ResolveImageResponse
 from tests.unit.cli.daemon import Daemon

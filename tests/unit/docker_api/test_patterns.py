@@ -3,7 +3,7 @@
 import pytest
 
 from flota.docker_api.re2 import of_path
-from flota.specs.patterns import Pattern
+from flota.specs.syntax.patterns import Pattern
 
 
 def test_patterns_that_backtrack_exponentially_in_python_terminate() -> None:

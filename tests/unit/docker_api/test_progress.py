@@ -3,7 +3,7 @@
 import pytest
 
 from flota.docker_api.progress import docker_slot, is_up_to_date, with_readiness
-from flota.model.task_states import CANARY_SLOTS, RELEASE_SLOT, RUN_SLOTS
+from flota.specs.task_states import CANARY_SLOTS, RELEASE_SLOT, RUN_SLOTS
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 

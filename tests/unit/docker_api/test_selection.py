@@ -12,12 +12,12 @@ from flota.docker_api.filters import Filters
 from flota.docker_api.selection import Container
 from flota.docker_api.translation import container
 from flota.docker_api.translation.events import Event
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api import swarm_filters
 from flota.specs.docker_api.filters import Table, check, select
 from flota.specs.docker_api.swarm_filters import FILES, NETWORKS, NODES, SERVICES, TASKS, VOLUMES, AnyNetwork
 from flota.specs.docker_api.values import NANO, parse_moment
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
 from flota.v1.objects_pb2 import Network, Node, Secret, Service, Task

@@ -9,8 +9,8 @@ from flota.docker_api.translation.container import log_attributes
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_config import port_map
 from flota.docker_api.translation.standalone import attachment, gateway_priority, plain_container, update_of
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import FlotaError, InvalidArgument, Unsupported
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.types_pb2 import Mount, RestartPolicy
 

@@ -11,7 +11,7 @@ from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
 from flota.rpc.errors import FlotaError, InvalidArgument, Unsupported
 from flota.specs.docker_api import responses, shown_spec
-from flota.specs.docker_json import keep_ours
+from flota.specs.docker_api.docker_json import keep_ours
 from flota.v1 import objects_pb2 as objects
 from flota.v1 import specs_pb2 as specs
 from flota.v1 import types_pb2 as types

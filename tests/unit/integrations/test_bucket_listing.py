@@ -9,8 +9,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from flota.cli.recovery import plan, target_contents
-from flota.cli.recovery.inventory import State
+from flota.admin.recovery import plan, target_contents
+from flota.admin.recovery.inventory import State
 from flota.integrations.restic import listing
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.repository import Repository

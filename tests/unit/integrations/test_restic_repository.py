@@ -16,7 +16,7 @@ from flota.integrations.restic.outcome import Report
 from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.upkeep import find_damage, tend
-from flota.manager.clock import SystemClock
+from flota.manager.clocks.clock import SystemClock
 from flota.manager.volumes.backups import statuses
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupStatus, ChangeKeysRequest
 from flota.v1.specs_pb2 import BackupPlan

@@ -10,12 +10,12 @@ from unittest.mock import Mock
 import pytest
 
 from flota.cli.commands import backup
-from flota.cli.failures import CommandFailed
-from flota.cli.streams import local_archives
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.storage import Storage
 from flota.rpc.backups import write_backup
 from flota.rpc.errors import FlotaError
+from flota.terminal.failures import CommandFailed
+from flota.terminal.streams import local_archives
 from flota.v1.objects_pb2 import Task
 from flota.v1.raft_pb2 import Entry, HardState, SnapshotMeta
 from flota.v1.store_pb2 import BackupHeader

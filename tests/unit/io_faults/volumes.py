@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import pytest
 
 from flota.integrations.restic import program
-from flota.manager.clock import SystemClock
-from flota.model.volumes.volume_moves import MOVE_SERIALS
+from flota.manager.clocks.clock import SystemClock
 from flota.rpc.errors import FlotaError
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.backups_pb2 import BackupRepository, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.objects_pb2 import VolumeRestore, VolumeSwap
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, RetireVolumeRequest
-from flota.worker.runtime import processes
+from flota.worker.runtime.execution import processes
 from flota.worker.volumes import copy_up
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.copy_store import Copies

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from flota.base.background import cancel
-from flota.manager.leader_loops import LoopGroup
-from flota.manager.leadership import LeaderSupervisor
-from flota.manager.loop_health import LoopHealth
+from flota.manager.cluster.routing import LeaderRouter
+from flota.manager.leader.leader_loops import LoopGroup
+from flota.manager.leader.leadership import LeaderSupervisor
+from flota.manager.loops.loop_health import LoopHealth
 from flota.manager.migrations import migrate, until_migrated
-from flota.manager.routing import LeaderRouter
 from flota.manager.store import LocalProposer, Store
-from flota.model.features import LEVEL, OLDEST_LEVEL
 from flota.rpc.errors import TurnedAway, Unavailable
+from flota.specs.features import LEVEL, OLDEST_LEVEL
 from flota.v1.objects_pb2 import Cluster, Service
 from tests.simulation.scenes import on_virtual_time
 

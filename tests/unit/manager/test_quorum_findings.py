@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.cli.swarm.subnets import losing_stable_addresses
 from flota.manager.findings.data import released_addresses
 from flota.manager.findings.settings import undeclared_quorums
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.terminal.progress.subnets import losing_stable_addresses
 from flota.v1.objects_pb2 import Config, Service
 from flota.v1.types_pb2 import Mount
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 from flota.base.background import cancel
-from flota.manager import autolock
+from flota.manager.cluster import autolock
 from flota.node.conditions import forward_conditions
 from flota.rpc.channels import local_channel
 from flota.rpc.servers import local_server

@@ -1,10 +1,10 @@
 """Networks, tasks and peers from which the overlay's desired state is computed."""
 
-from flota.model.networks.network_options import ENCRYPTED_OPTION
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.node_state import DesiredState
 from flota.overlay.desired.underlay import Underlay
 from flota.overlay.wireguard.encryption import Encryption
+from flota.specs.networks.network_options import ENCRYPTED_OPTION
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.objects_pb2 import Network, Task
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.model.networks.listening_ports import UDP
 from flota.overlay.kernel.sock_diag import Reach
+from flota.specs.networks.listening_ports import UDP
 from tests.cluster.waiting import wait_until
 from tests.unit.overlay.testbed import (
     APP,

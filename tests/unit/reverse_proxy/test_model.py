@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from flota.model.routes.reverse_proxy import CERTIFICATE, CHALLENGE, PAGE, PURPOSE, USERS
 from flota.reverse_proxy.model import Model, Target
+from flota.specs.routing.reverse_proxy import CERTIFICATE, CHALLENGE, PAGE, PURPOSE, USERS
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.routes_pb2 import HttpRoute

@@ -4,8 +4,8 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
-from flota.model.error_reasons import Reason
 from flota.rpc.errors import error_from
+from flota.specs.messages.error_reasons import Reason
 
 
 def reason(text, *trailers):

@@ -15,9 +15,9 @@ import grpc.aio
 import pytest
 
 from flota.base.traffic import tcp_connections
-from flota.client.credentials import Credentials
+from flota.client.connection.credentials import Credentials
+from flota.client.connection.managers import with_leader
 from flota.client.errors import Unavailable
-from flota.client.managers import with_leader
 from flota.client.session import Session, connect
 from flota.manager.raft.transport import RaftTransport
 from flota.rpc import channels, hung_peers
@@ -181,5 +181,5 @@ def test_a_session_makes_its_stubs_without_a_running_loop(address, credentials, 
 
 
 def test_a_remote_command_does_not_import_structlog() -> None:
-    program = "import sys, flota.client.managers; sys.exit('structlog' in sys.modules)"
+    program = "import sys, flota.client.connection.managers; sys.exit('structlog' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -10,7 +10,7 @@ from flota.docker_api.translation import requests
 from flota.docker_api.translation.fields import Fields
 from flota.specs.defaults import with_defaults
 from flota.specs.docker_api import responses, shown_spec
-from flota.specs.docker_json import keep_ours
+from flota.specs.docker_api.docker_json import keep_ours
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.translation.exporting import export
 from flota.v1.objects_pb2 import Cluster, Network

@@ -8,11 +8,11 @@ import shlex
 import pytest
 
 from flota.cli.commands.service_create import create
-from flota.cli.failures import BadFlag
 from flota.cli.service.flags import spec_of_flags
 from flota.manager.operations.rules import check_service
 from flota.rpc.errors import FlotaError
 from flota.stacks.errors import ComposeError
+from flota.terminal.failures import BadFlag
 from tests.unit.stacks.helpers import stack
 
 TAKEN = ""

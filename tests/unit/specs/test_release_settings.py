@@ -2,11 +2,11 @@
 
 import pytest
 
-from flota.cli.failures import BadFlag
 from flota.cli.service.flags import changed_spec, spec_of_flags
 from flota.specs.errors import SpecError
 from flota.specs.rules.service import check_service
 from flota.stacks.extension import extension_tree
+from flota.terminal.failures import BadFlag
 
 ALL = {
     "release_command": "sh -c 'migrate --all'", "release_timeout": "1m0s", "canary": "10%:2m0s,50%",

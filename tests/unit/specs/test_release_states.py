@@ -3,7 +3,7 @@
 from collections import defaultdict
 from pathlib import Path
 
-from flota.specs.stack_releases import TRANSITIONS, Event, next_state, state_name
+from flota.specs.stacks.stack_releases import TRANSITIONS, Event, next_state, state_name
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/stack-releases.md"
 

@@ -18,7 +18,7 @@ from flota.cli.commands.swarm_update import update as swarm_update
 from flota.cli.output.pretty_service import pretty_service
 from flota.cli.service.flags import changed_spec
 from flota.cli.service.scalars import apply_settings, read_settings
-from flota.specs.docker_json import read_host_config, shown_host_config
+from flota.specs.docker_api.docker_json import read_host_config, shown_host_config
 from flota.specs.errors import SpecError
 from flota.specs.rules.service import check_service
 from flota.specs.settings.mount import MOUNT_SETTINGS

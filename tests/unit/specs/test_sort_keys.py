@@ -2,13 +2,13 @@
 
 import pytest
 
-from flota.cli.output.tasks import print_tasks
 from flota.manager.controllers.unjoined_nodes import unjoined
 from flota.manager.dispatcher.identity.duplicate_hostnames import is_new
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
-from flota.manager.operations import runs
+from flota.manager.operations.services import runs
 from flota.specs.routing.catalog import MIDDLEWARES, PURPOSE, Catalog, Source
-from flota.specs.schedules import all_runs
+from flota.specs.services.schedules import all_runs
+from flota.terminal.output.tasks import print_tasks
 from flota.v1.objects_pb2 import Config, Node, Service, Task
 from flota.v1.schedules_pb2 import JobRun
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.specs.ineffective import clean_service
+from flota.specs.services.ineffective import clean_service
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.unit.stacks.helpers import stack
 

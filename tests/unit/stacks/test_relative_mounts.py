@@ -8,11 +8,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from flota.cli.failures import CommandFailed
 from flota.cli.stack.project import load_stack
 from flota.stacks import project_files
 from flota.stacks.model import Stack
 from flota.stacks.orphaned_data import deployed_storage, orphaned_data
+from flota.terminal.failures import CommandFailed
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import Mount
 

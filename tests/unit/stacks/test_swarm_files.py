@@ -6,8 +6,7 @@ import subprocess
 import pytest
 
 from flota.checkout.ignored_data import data_patterns
-from flota.cli.stack.shipping import LocalFolder
-from flota.model.volumes.volume_labels import SUBFOLDERS
+from flota.specs.volumes.volume_labels import SUBFOLDERS
 from flota.stacks.additions import apply_additions
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_variables
@@ -16,6 +15,7 @@ from flota.stacks.errors import ComposeError
 from flota.stacks.translation.relative_mounts import translate_with_files
 from flota.stacks.translation.to_compose import service_tree
 from flota.templates import Template
+from flota.terminal.stacks.shipping import LocalFolder
 from flota.v1.objects_pb2 import Service
 from tests.unit.stacks.helpers import project, stack, write
 

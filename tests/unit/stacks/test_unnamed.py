@@ -4,7 +4,7 @@ import copy
 
 import pytest
 
-from flota.specs.ownership import SHARED
+from flota.specs.access.ownership import SHARED
 from flota.stacks.changes import deploy_changes
 from flota.stacks.difference import Baseline
 from flota.stacks.model import Stack, StackState

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.operations.runs import pass_over
+from flota.manager.operations.services.runs import pass_over
 from flota.v1.objects_pb2 import ScheduleStatus
 from flota.v1.schedules_pb2 import JobRun
 from tests.storm.record import Event, Record

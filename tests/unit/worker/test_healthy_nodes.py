@@ -9,13 +9,13 @@ import pytest
 
 from flota.base import conditions
 from flota.base.files.file_systems import FileSystem
-from flota.model.image_references import ImageReference
 from flota.overlay.errors import OverlayError
 from flota.overlay.kernel.refused_changes import applying
+from flota.specs.images.image_references import ImageReference
 from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest
 from flota.worker.building import calls
 from flota.worker.cluster import node_checks
-from flota.worker.images import transfer
+from flota.worker.images.distribution import transfer
 from flota.worker.logs.shipping.problems import Outages
 from flota.worker.runtime.container import ContainerError
 from flota.worker.tasks.teardown import Teardown

@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 
-from flota.model.task_states import short_name
+from flota.specs.task_states import short_name
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState, TaskStatus

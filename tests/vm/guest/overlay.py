@@ -14,8 +14,8 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
 
-from flota.model.networks.node_reach import tunnel_address_of
 from flota.overlay.desired.tunnel_keys import SESSION_LIFE
+from flota.specs.networks.node_reach import tunnel_address_of
 from tests.cluster import waiting
 from tests.cluster.overlay import machines as nodes
 from tests.vm.guest.telling import end, must, say, tried

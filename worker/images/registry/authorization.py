@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any
 
-from flota.model.go_json import TOKEN_ANSWER, read_json
+from flota.specs.docker_api.go_json import TOKEN_ANSWER, read_json
 from flota.worker.images.registry.challenges import Challenge
 from flota.worker.images.registry.failures import Failures
 from flota.worker.images.registry.refused_logins import Login

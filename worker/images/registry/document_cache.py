@@ -1,6 +1,6 @@
 """Keeps recently fetched manifests and configurations, so that retries of a pull do not count as further pulls."""
 
-from flota.worker.images.archives import digest_of
+from flota.worker.images.archives.archives import digest_of
 
 _MAX_BYTES, _MAX_DOCUMENTS = 2 << 20, 1000
 

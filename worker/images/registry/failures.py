@@ -6,8 +6,8 @@ import ssl
 from contextlib import suppress
 from typing import Any
 
-from flota.model.go_json import ERROR_ANSWER, read_json
 from flota.rpc.errors import FlotaError
+from flota.specs.docker_api.go_json import ERROR_ANSWER, read_json
 from flota.worker.images.errors import ImageNotFound, PullRefused, RateLimited, RegistryUnavailable, RegistryUnreachable
 
 _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}

@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
-from flota.model.registry_logins import registry_host
 from flota.rpc.errors import FlotaError
-from flota.worker.images.credentials import Credentials
+from flota.specs.images.registry_logins import registry_host
+from flota.worker.images.distribution.credentials import Credentials
 from flota.worker.images.registry.failures import Failures
 
 # Seconds for which a refusal counts. It is short, because the registry may accept the same login again.

@@ -14,7 +14,7 @@ import structlog
 from flota.base import tls
 from flota.base.files import file_versions, path_checks
 from flota.base.processes import programs
-from flota.model.registry_logins import HUB, HUB_SERVER
+from flota.specs.images.registry_logins import HUB, HUB_SERVER
 from flota.worker.images.errors import RegistryUnavailable
 
 _log = structlog.get_logger("images")

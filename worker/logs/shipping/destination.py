@@ -14,7 +14,7 @@ from flota.base.background import wait_at_most
 from flota.base.backoff import Backoff
 from flota.base.fairness import round_robin
 from flota.base.files import file_versions
-from flota.model import log_drivers
+from flota.specs.logs import log_drivers
 from flota.worker import metrics
 from flota.worker.logs.shipping.batch import Batch
 from flota.worker.logs.shipping.fluentd import Fluentd

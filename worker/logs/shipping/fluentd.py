@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 import msgpack
 
-from flota.model import log_drivers
+from flota.specs.logs import log_drivers
 from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
 from flota.worker.logs.shipping.transports import Stream, trusted

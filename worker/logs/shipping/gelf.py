@@ -9,7 +9,7 @@ import os
 import zlib
 from collections.abc import Iterator, Sequence
 
-from flota.model import log_drivers
+from flota.specs.logs import log_drivers
 from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
 from flota.worker.logs.shipping.transports import wire_to

@@ -17,7 +17,7 @@ import urllib3
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base import tls
-from flota.model import log_drivers
+from flota.specs.logs import log_drivers
 from flota.worker.logs.shipping.log_config import Order
 from flota.worker.logs.shipping.reading import Line
 from flota.worker.logs.shipping.transports import Refused, TooLarge

@@ -7,7 +7,7 @@ however long that takes, and `none` declares no port. Other ports are a guess (g
 import math
 from collections.abc import Collection
 
-from flota.model.networks.listening_ports import exposed_ports
+from flota.specs.networks.listening_ports import exposed_ports
 from flota.v1.objects_pb2 import Task
 from flota.worker.tasks.readiness.guessed_ports import GuessedPorts
 

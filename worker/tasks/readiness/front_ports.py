@@ -10,7 +10,7 @@ task's own connections to such a port wait for the same time, instead of being r
 import math
 from collections.abc import Mapping, Set
 
-from flota.model.networks.listening_ports import EPHEMERAL_PORTS, UDP
+from flota.specs.networks.listening_ports import EPHEMERAL_PORTS, UDP
 from flota.v1.types_pb2 import ContainerStatus
 
 # Seconds. A port that opens later than this counts as opened on demand.

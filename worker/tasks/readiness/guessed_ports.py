@@ -7,7 +7,7 @@ import math
 from collections.abc import Collection
 from functools import cached_property
 
-from flota.model.networks.listening_ports import EPHEMERAL_PORTS, LONG_TIMEOUT, SHORT_TIMEOUT, exposed_ports, tcp_ports
+from flota.specs.networks.listening_ports import EPHEMERAL_PORTS, LONG_TIMEOUT, SHORT_TIMEOUT, exposed_ports, tcp_ports
 from flota.specs.volumes.writers import is_slot_storage
 from flota.v1.objects_pb2 import Task
 

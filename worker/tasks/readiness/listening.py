@@ -15,7 +15,12 @@ import structlog
 from flota.base.background import wait_at_most
 from flota.base.message_cache import MessageCache
 from flota.base.timer_alignment import aligned
-from flota.model.networks.listening_ports import (
+from flota.overlay import OverlayError
+from flota.overlay.desired.proxy_protocol import leads_to, proxied
+from flota.overlay.kernel.sock_diag import Reach
+from flota.overlay.tasks.container_config import is_on_host
+from flota.specs.messages.status_phrases import AWAITS_PORTS, WRONG_ADDRESS
+from flota.specs.networks.listening_ports import (
     LONG_TIMEOUT,
     SHORT_TIMEOUT,
     exposed_ports,
@@ -24,13 +29,8 @@ from flota.model.networks.listening_ports import (
     set_reported_ports,
     tcp_ports,
 )
-from flota.model.task_states import is_canary, is_replica
-from flota.overlay import OverlayError
-from flota.overlay.desired.proxy_protocol import leads_to, proxied
-from flota.overlay.kernel.sock_diag import Reach
-from flota.overlay.tasks.container_config import is_on_host
 from flota.specs.services.task_templates import expand
-from flota.specs.status_phrases import AWAITS_PORTS, WRONG_ADDRESS
+from flota.specs.task_states import is_canary, is_replica
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerStatus, TaskStatus
 from flota.worker.runtime.container import ContainerError

@@ -7,14 +7,14 @@ from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from typing import Any
 
 from flota.base.background import cancel
-from flota.model.task_states import is_canary, is_replica
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.task_states import is_canary, is_replica
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, TaskStatus
 from flota.worker.runtime.container import Exit
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.readiness.awaited_ports import awaited_ports
 from flota.worker.tasks.readiness.health import Check, Health, Unhealthy

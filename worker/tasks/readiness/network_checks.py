@@ -11,10 +11,10 @@ from contextlib import closing
 
 from flota.base import http_requests
 from flota.base.background import cancel
-from flota.model.networks.network_options import HOST
+from flota.specs.networks.network_options import HOST
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime.container import NotStarted
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.tasks.dependencies import Dialer
 from flota.worker.tasks.readiness.health import Check
 

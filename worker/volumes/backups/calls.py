@@ -30,9 +30,9 @@ from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.streams import list_files
 from flota.integrations.restic.upkeep import tend
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.specs.volumes.backup_states import is_of_former, outlasts_retention, precedes_loss, set_history
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1 import backups_pb2_grpc, types_pb2
 from flota.v1.backups_pb2 import (
     BackupFiles,
@@ -51,8 +51,8 @@ from flota.v1.backups_pb2 import (
 from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Mount
 from flota.worker.files import private_directories
-from flota.worker.runtime import mounts, network_shares
 from flota.worker.runtime.container import ContainerError
+from flota.worker.runtime.filesystem import mounts, network_shares
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes import disk_errors, driver_mounts, histories, origins
 from flota.worker.volumes.backups import disk_reserve, external, restored, single_files, swap

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from flota.integrations.restic.access import ResticError, parse_url
 from flota.integrations.restic.repository import SPACE_POLL_INTERVAL, Repository
-from flota.worker.runtime import network_shares
+from flota.worker.runtime.filesystem import network_shares
 from flota.worker.volumes import space
 
 # restic cannot limit its cache, which holds a repository's index and directory listings.

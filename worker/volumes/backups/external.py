@@ -17,7 +17,7 @@ from flota.base.files.durable_files import sync_directory
 from flota.base.files.path_checks import exists, lexists
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.worker.files import private_directories
-from flota.worker.runtime import mounts, network_shares
+from flota.worker.runtime.filesystem import mounts, network_shares
 from flota.worker.volumes import driver_mounts
 
 _PARTIAL, _COMPLETE = ".flota-restore.part", ".flota-restore"

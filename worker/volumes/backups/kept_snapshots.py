@@ -16,7 +16,7 @@ from pathlib import Path
 
 from flota.base.background import in_thread, to_the_end
 from flota.specs.volumes.free_space import Size
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import idle_snapshots, space
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import system, tree

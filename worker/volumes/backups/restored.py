@@ -14,7 +14,7 @@ from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.repository import VOLUME_ROOT, Repository
 from flota.specs.volumes.free_space import Size
 from flota.v1.backups_pb2 import BackupSnapshot
-from flota.worker.runtime import processes
+from flota.worker.runtime.execution import processes
 from flota.worker.volumes import space
 from flota.worker.volumes.transfer import system, tree
 

@@ -14,8 +14,8 @@ from flota.base.files.durable_files import sync_directory
 from flota.base.files.path_checks import exists
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeSwap
-from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import failure_marks, histories, import_records, origins, storage_markers
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volume, Volumes, check_name

@@ -1,7 +1,7 @@
 """Freezes containers for a limited time. Blocks.
 
 Three processes can end a freeze, so that any two may die: this process, each container's watchdog at the deadline
-(runtime/watchdog_program.py), and the worker when this process has exited.
+(runtime/execution/watchdog_program.py), and the worker when this process has exited.
 """
 
 import os
@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from flota.base.files import path_checks
 from flota.base.monotonic_event import MonotonicEvent
-from flota.worker.runtime.watchdog_program import is_all_frozen, now, set_frozen, write_deadline
+from flota.worker.runtime.execution.watchdog_program import is_all_frozen, now, set_frozen, write_deadline
 
 _POLL = 0.001
 

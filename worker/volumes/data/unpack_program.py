@@ -19,11 +19,11 @@ from urllib.parse import unquote
 from flota.base.files.complete_io import read_at, write_at
 from flota.base.files.tars import BoundedTar, HeaderTooLarge
 from flota.base.processes.own_memory import reusing_large_blocks
-from flota.worker.images.chroot_thread import confined
-from flota.worker.images.chunks import CHUNK, ChunkStream
-from flota.worker.images.compression import Damaged, Readable, plain
 from flota.worker.images.errors import BadLayer
-from flota.worker.images.unpack import XATTR, Unpacker
+from flota.worker.images.layers.chroot_thread import confined
+from flota.worker.images.layers.chunks import CHUNK, ChunkStream
+from flota.worker.images.layers.compression import Damaged, Readable, plain
+from flota.worker.images.layers.unpack import XATTR, Unpacker
 from flota.worker.volumes import space, storage_markers
 from flota.worker.volumes.data import acls, progress
 from flota.worker.volumes.transfer import frames, helper, system, tree

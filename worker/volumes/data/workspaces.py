@@ -12,7 +12,7 @@ from pathlib import Path
 from flota.base.background import in_thread, to_the_end
 from flota.base.files import path_checks
 from flota.worker.files import private_directories
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes.store import Volumes
 
 _PREFIX = ".data-"

@@ -7,9 +7,9 @@ from typing import Any
 
 from flota.base.background import to_the_end
 from flota.base.files.path_checks import exists
-from flota.model.networks.node_reach import WayTo, as_advertised
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, Internal, InvalidArgument
+from flota.specs.networks.node_reach import WayTo, as_advertised
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from flota.base.files import path_checks
 from flota.base.files.durable_files import sync_directory
-from flota.model.volumes.volume_moves import MOVE_SERIALS
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.worker.volumes.transfer import incoming, journal
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TextIO
 
-from flota.model.error_reasons import Reason
+from flota.specs.messages.error_reasons import Reason
 from flota.worker.volumes.transfer.system import SyncFailed
 from flota.worker.volumes.transfer.tree import TransferError, UnreadableFile
 

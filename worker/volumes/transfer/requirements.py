@@ -10,9 +10,10 @@ from flota.base.files.path_checks import exists, is_char_device, is_socket
 from flota.specs.volumes.missing_source import DOCKER_SOCKETS
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_transfers_pb2 import CheckTaskRequest, CheckTaskResponse
-from flota.worker.runtime import devices, mount_config, network_shares
+from flota.worker.runtime.configuration import devices, mount_config
 from flota.worker.runtime.container import BadContainer
-from flota.worker.runtime.engine_socket import is_other_engine
+from flota.worker.runtime.filesystem import network_shares
+from flota.worker.runtime.filesystem.engine_socket import is_other_engine
 from flota.worker.volumes.storage_markers import file_system_of
 
 # Timeout in seconds for checking a path, which may be on a network share.

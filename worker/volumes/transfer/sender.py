@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.base.monotonic_event import MonotonicEvent
-from flota.model.error_reasons import Reason
-from flota.specs.status_phrases import RECEIVER_SAYS
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.messages.status_phrases import RECEIVER_SAYS
 from flota.worker.volumes.transfer import frames, helper, references
 from flota.worker.volumes.transfer.connection import HANDSHAKE_LIMIT, Connection
 from flota.worker.volumes.transfer.differ import Differ

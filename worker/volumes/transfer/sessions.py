@@ -10,9 +10,9 @@ from typing import Any
 
 from flota.base.background import to_the_end
 from flota.base.processes import programs
-from flota.model.error_reasons import Reason
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import Unavailable
+from flota.specs.messages.error_reasons import Reason
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, ReceiveVolumeRequest, TransferPeer
 
 # Seconds for a killed helper to leave a system call, such as the sync of a busy disk.

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from flota.base.files.complete_io import DISK_ERRORS
 from flota.base.files.descriptors import Closing
-from flota.model.error_reasons import Reason
+from flota.specs.messages.error_reasons import Reason
 from flota.worker.volumes.transfer import system
 
 # The maximum directory depth. Each level takes a descriptor.

@@ -16,7 +16,6 @@ import grpc
 
 from flota.base.wall_time import wall_time
 from flota.client.errors import ClientError, NotConverged, Refused
-from flota.client.lines import lines_of, multiline
 from flota.client.retry import retry_on_conflict
 from flota.client.rollouts import stored_or_evaluated
 from flota.client.session import Session
@@ -25,11 +24,12 @@ from flota.client.stacks.large.deploy_lock import deploy_lock, who
 from flota.client.stacks.large.removed_tasks import wait_until_gone
 from flota.client.stacks.large.rotations import external_versions, older_values
 from flota.client.stacks.reporting import Options, Reporter, wait_for
+from flota.client.text.lines import lines_of, multiline
 from flota.client.waiting import Display
-from flota.model.error_reasons import refused_change
-from flota.model.task_states import is_wanted
 from flota.rpc.errors import names_in, reason_of
+from flota.specs.messages.error_reasons import refused_change
 from flota.specs.services.convergence import Convergence
+from flota.specs.task_states import is_wanted
 from flota.stacks import changes as planned
 from flota.stacks import records, unapplied
 from flota.stacks.additions import apply_additions

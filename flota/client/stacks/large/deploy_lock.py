@@ -17,7 +17,7 @@ import grpc
 from flota.client.errors import Conflict
 from flota.client.session import Session
 from flota.client.watch import Selector, View, watch_until
-from flota.model.stack_records import RECORD
+from flota.specs.stacks.stack_records import RECORD
 from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.control_pb2 import CreateConfigRequest, GetConfigRequest, RemoveConfigRequest, UpdateConfigRequest

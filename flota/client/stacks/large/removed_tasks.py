@@ -1,7 +1,7 @@
 """Waits until the tasks of removed services are gone."""
 
 from flota.client.watch import Selector, View, watch_until
-from flota.model.task_states import is_terminal
+from flota.specs.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 lazy from flota.client.session import Session
 lazy from flota.v1.objects_pb2 import Task

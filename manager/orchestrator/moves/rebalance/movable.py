@@ -1,19 +1,19 @@
 """Decides which services a rebalance may touch. Pure."""
 
+from flota.manager.eligibility.quorums import peer_services
 from flota.manager.homes.placement import homes
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.supervision.relocation_policy import starts_first
 from flota.manager.orchestrator.supervision.restart import stopping
 from flota.manager.orchestrator.supervision.slots import by_slot
-from flota.manager.quorums import peer_services
 from flota.manager.store import ReadTables
-from flota.model.networks.network_options import keeps_address
-from flota.model.task_states import is_wanted
 from flota.specs.defaults import mode_of
+from flota.specs.networks.network_options import keeps_address
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.updates import is_under_way
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle
+from flota.specs.task_states import is_wanted
 from flota.v1.objects_pb2 import Service, Task
 
 _COMING = (Phase.PENDING, Phase.STANDBY, Phase.STARTING, Phase.ON_TRIAL)

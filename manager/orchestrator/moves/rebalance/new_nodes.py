@@ -7,9 +7,9 @@ a node that only reconnects to a new leader does not count as new.
 import copy
 from collections.abc import Iterator
 
-from flota.manager.availability import stable_from
-from flota.manager.changes import Group
+from flota.manager.operations.changes import Group
 from flota.manager.orchestrator.model.tasks import is_active, is_node_ready
+from flota.manager.reports.availability import stable_from
 from flota.manager.store import ReadTables
 from flota.specs.rollout.lifecycle import is_down
 from flota.v1.objects_pb2 import Node

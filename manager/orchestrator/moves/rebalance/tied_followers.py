@@ -3,8 +3,8 @@
 from flota.manager.homes.placement import homes
 from flota.manager.orchestrator.moves.rebalance.plan import Goal, Request
 from flota.manager.store import ReadTables
-from flota.model.task_states import is_replica, is_wanted
 from flota.specs.constraints import affinities_of
+from flota.specs.task_states import is_replica, is_wanted
 
 
 def requests_to_return(tables: ReadTables) -> list[Request]:

@@ -14,8 +14,8 @@ import copy
 from collections.abc import Collection, Iterator, Sequence
 from functools import cached_property
 
-from flota.model.networks.listening_ports import exposed_ports, reported_ports, retargeted, set_reported_ports
-from flota.model.networks.target_ports import target_ports_of
+from flota.specs.networks.listening_ports import exposed_ports, reported_ports, retargeted, set_reported_ports
+from flota.specs.networks.target_ports import target_ports_of
 from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import ended_by_itself
 from flota.specs.rollout.monitoring import CRASH_LOOP_FAILURES, Result, is_crash_looping, monitor, stopped_at

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.readiness.guess.lapsed_ports import PortHistory, withdrawn_ports
-from flota.model.networks.listening_ports import SHORT_TIMEOUT, exposed_ports, reported_ports, retargeted
+from flota.specs.networks.listening_ports import SHORT_TIMEOUT, exposed_ports, reported_ports, retargeted
 from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import (
     Phase,

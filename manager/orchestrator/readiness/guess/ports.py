@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.readiness.guess.lapsed_ports import PortHistory
 from flota.manager.store import ReadTables, tasks_of
-from flota.model.networks.listening_ports import (
+from flota.specs.defaults import MONITOR_SECONDS
+from flota.specs.networks.listening_ports import (
     EPHEMERAL_PORTS,
     LONG_TIMEOUT,
     exposed_ports,
@@ -19,13 +20,12 @@ from flota.model.networks.listening_ports import (
     retargeted,
     tcp_ports,
 )
-from flota.model.task_states import is_presumed_lost, is_terminal, is_wanted
-from flota.specs.defaults import MONITOR_SECONDS
 from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import Phase, classify, is_started_and_healthy, is_started_and_wanted
 from flota.specs.rollout.monitoring import Result, monitor, ran_for, seconds_of
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
+from flota.specs.task_states import is_presumed_lost, is_terminal, is_wanted
 from flota.v1.objects_pb2 import Service, Task
 
 # A task that failed or was stopped within so many seconds may have been about to open more ports.

@@ -8,15 +8,15 @@ until a replacement runs, because its worker would stop an orphaned task.
 import copy
 from collections.abc import Iterable, Iterator
 
-from flota.manager.changes import Group, commit
-from flota.manager.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock, seconds
+from flota.manager.loops.timers import Timers
+from flota.manager.loops.watch_loop import RETRY_DELAY, WatchLoop
+from flota.manager.operations.changes import Group, commit
 from flota.manager.orchestrator.model.tasks import set_state
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
 from flota.manager.store import Event, ReadTables, Store
-from flota.manager.timers import Timers
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.model.task_states import is_presumed_lost
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, occupies_node
+from flota.specs.task_states import is_presumed_lost
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import TaskState

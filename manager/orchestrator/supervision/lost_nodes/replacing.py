@@ -8,15 +8,15 @@ these tasks when the node returns. docs/reference/failures.md lists the times.
 import math
 from datetime import UTC, datetime
 
-from flota.manager.availability import is_given_up, is_refused, is_restarting
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.orchestrator.model.tasks import is_node_ready
-from flota.model.task_states import is_presumed_lost
-from flota.specs.node_names import node_name
+from flota.manager.reports.availability import is_given_up, is_refused, is_restarting
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, occupies_node
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
+from flota.specs.task_states import is_presumed_lost
 from flota.specs.volumes.copies import lease_of
 from flota.specs.volumes.writers import awaited_bind, awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task

@@ -7,19 +7,19 @@ of the two tasks is stopped.
 
 from collections.abc import Iterable
 
-from flota.manager.availability import is_flapping, is_restarting
-from flota.manager.changes import Group
-from flota.manager.clock import seconds
-from flota.manager.operations.decision_log import ORCHESTRATOR, short
+from flota.manager.clocks.clock import seconds
+from flota.manager.operations.changes import Group
+from flota.manager.operations.updates.decision_log import ORCHESTRATOR, short
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import is_gone, is_node_ready, must_leave, with_desired_state
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import has_several_replicas, may_have_started
 from flota.manager.orchestrator.supervision.relocation_policy import is_moved, starts_first
-from flota.model.task_states import is_presumed_lost, is_terminal
+from flota.manager.reports.availability import is_flapping, is_restarting
 from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, was_assigned
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
+from flota.specs.task_states import is_presumed_lost, is_terminal
 from flota.specs.volumes.writers import data_binds, lasting_volumes, written_mounts
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskState

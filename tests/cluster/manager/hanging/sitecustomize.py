@@ -44,8 +44,8 @@ def prepare_process(module):
 
 
 PREPARE = {
-    "flota.manager.hang_timer": lambda module: vars(module).update(HANG_SECONDS=HANG_SECONDS),
-    "flota.manager.operations.services": prepare_services,
+    "flota.manager.clocks.hang_timer": lambda module: vars(module).update(HANG_SECONDS=HANG_SECONDS),
+    "flota.manager.operations.services.services": prepare_services,
     "flota.manager.process": prepare_process,
 }
 

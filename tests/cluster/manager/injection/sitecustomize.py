@@ -37,7 +37,7 @@ def make_with_faults(group):
 
 class Finder:
     def find_spec(self, name, path, target=None):
-        if name != "flota.manager.leader_loops":
+        if name != "flota.manager.leader.leader_loops":
             return None
         spec = PathFinder.find_spec(name, path)
         execute = spec.loader.exec_module

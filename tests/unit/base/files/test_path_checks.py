@@ -88,8 +88,8 @@ def test_a_listing_fails_on_an_unreadable_folder_but_not_on_a_missing_one(tmp_pa
 HIDING = {"exists", "is_dir", "is_file", "is_symlink", "is_socket", "is_char_device", "is_block_device", "is_fifo"}
 # These only inspect a machine, or handle files that can be made again.
 EXEMPT = (
-    "flota/base/bytecode.py", "flota/cli/commands/setup.py", "flota/cli/doctor/", "flota/cli/packaging/",
-    "flota/cli/provisioning/", "flota/cli/upgrade/", "flota/integrations/package_files.py", "flota/lab/",
+    "flota/base/bytecode.py", "flota/cli/commands/setup.py", "flota/admin/doctor/", "flota/admin/packaging/",
+    "flota/admin/provisioning/", "flota/admin/upgrade/", "flota/integrations/package_files.py", "flota/lab/",
     "flota/simulation/", "stacks/examples/",
 )  # fmt: skip
 # These walk only through /dev and cgroups.

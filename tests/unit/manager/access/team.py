@@ -11,7 +11,7 @@ from flota.manager.ca import rotation
 from flota.rpc.auth.authentication import CertificateAuthenticator
 from flota.rpc.auth.key_requests import create_request
 from flota.rpc.errors import NotFound
-from flota.specs.dashboard import parse_group
+from flota.specs.access.dashboard import parse_group
 from flota.v1.sessions_pb2 import GetSessionRequest, OpenSessionRequest
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.users_pb2 import CreateUserRequest, InviteUserRequest, RemoveUserRequest, UpdateUserRequest, UserRole

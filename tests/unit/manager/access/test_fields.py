@@ -4,7 +4,7 @@ import re
 
 from flota.manager.access import fields
 from flota.manager.access.privileged_settings import LOG_ADDRESSES, LOG_FILES
-from flota.model import log_drivers
+from flota.specs.logs import log_drivers
 from flota.v1.auth_pb2 import hold
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec

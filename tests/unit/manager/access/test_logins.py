@@ -5,7 +5,7 @@ import pytest
 from flota.manager.access.sessions import Sessions, follow_provider
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from flota.specs.dashboard import challenge_of, invitation_url, parse_group
+from flota.specs.access.dashboard import challenge_of, invitation_url, parse_group
 from flota.v1.sessions_pb2 import CloseSessionRequest, CreateCodeRequest, CreateLinkRequest, RedeemCodeRequest
 from flota.v1.users_pb2 import User
 from tests.unit.manager.access.team import ADMIN, DAY, OPERATOR, VIEWER, new_csr

@@ -13,7 +13,7 @@ from flota.manager.access.permissions import (
     stack_of,
 )
 from flota.rpc.auth.callers import LOCAL, Caller
-from flota.specs.ownership import SHARED
+from flota.specs.access.ownership import SHARED
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Network
 from tests.unit.manager.access.team import ADMIN, OPERATOR, VIEWER

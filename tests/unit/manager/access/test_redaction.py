@@ -4,7 +4,7 @@ import pytest
 
 from flota.manager.access.redaction import shown
 from flota.rpc.auth.callers import Caller, set_caller
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster, Node, Secret, Service, ServiceHistory, Task
 from tests.unit.manager.access.team import OPERATOR, VIEWER

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 import pytest
 
 from flota.manager.allocator.loop import Allocator
+from flota.manager.loops.watch_loop import RETRY_DELAY
 from flota.manager.raft.interface import NoQuorum
 from flota.manager.store import LocalProposer, Store
-from flota.manager.watch_loop import RETRY_DELAY
-from flota.model.task_states import is_terminal
+from flota.specs.task_states import is_terminal
 from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.types_pb2 import EndpointSpec, TaskState
 from tests.present_release import new_cluster

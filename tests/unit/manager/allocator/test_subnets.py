@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flota.manager.allocator.loop import Allocator
-from flota.manager.bootstrap import create_cluster, first_identity, pool_warnings
-from flota.manager.operations.subnets import change_subnets
+from flota.manager.cluster.bootstrap import create_cluster, first_identity, pool_warnings
+from flota.manager.operations.networks.subnets import change_subnets
 from flota.manager.store import LocalProposer, Store
-from flota.model.networks.address_ranges import MAX_RANGES, first_free, parsed, reported
 from flota.rpc.errors import FlotaError
+from flota.specs.networks.address_ranges import MAX_RANGES, first_free, parsed, reported
 from flota.specs.networks.subnets import warnings_for_node
 from flota.v1.control_pb2 import SubnetChange
 from flota.v1.local_pb2 import InitRequest

@@ -7,8 +7,8 @@ import pytest
 from cryptography import x509
 from prometheus_client import CollectorRegistry
 
-from flota.manager.bootstrap import create_cluster, first_identity
 from flota.manager.ca.self_renewal import cluster_on_disk, sign_for_itself
+from flota.manager.cluster.bootstrap import create_cluster, first_identity
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.node import RaftNode
 from flota.manager.raft.storage import Storage

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from flota.manager.certificates.certificate_info import read
 from flota.manager.certificates.internal_ca import Authority
-from flota.model.routes.certified_hosts import is_internal
+from flota.specs.routing.certified_hosts import is_internal
 
 NOW = datetime.now(UTC)
 

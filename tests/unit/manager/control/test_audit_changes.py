@@ -2,10 +2,11 @@
 
 import pytest
 
-from flota.client.formatting import change_text
+from flota.client.text.formatting import change_text
 from flota.manager.access import audit, audit_changes
 from flota.manager.access.users import Users
-from flota.manager.operations import git_sync, services
+from flota.manager.operations.services import services
+from flota.manager.operations.swarm import git_sync
 from flota.manager.store.transaction import Write
 from flota.rpc.auth.callers import LOCAL
 from flota.rpc.contract import methods

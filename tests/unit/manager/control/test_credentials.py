@@ -5,10 +5,10 @@ import base64
 import pytest
 
 from flota.manager.access.redaction import shown
-from flota.manager.operations import services
-from flota.manager.operations.registry_logins import stack_login
+from flota.manager.operations.images.registry_logins import stack_login
+from flota.manager.operations.services import services
 from flota.rpc.errors import InvalidArgument
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.stacks.records import as_config, pack, unpack
 from flota.v1 import control_pb2 as api
 from flota.v1 import stack_pb2

@@ -7,7 +7,7 @@ import pytest
 from google.protobuf import text_format
 
 from flota.manager.dispatcher.networks.peers import services_of
-from flota.manager.operations import services
+from flota.manager.operations.services import services
 from flota.v1.specs_pb2 import ServiceSpec
 
 PORT = "endpoint { ports { published_port: 8080 target_port: 80 } }"

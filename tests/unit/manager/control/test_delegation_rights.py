@@ -3,9 +3,9 @@
 import pytest
 
 from flota.manager.access import delegations
-from flota.model.stack_records import RECORD
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.ownership import HOOK, HOOK_SERVICE, HOOK_USER
+from flota.specs.access.ownership import HOOK, HOOK_SERVICE, HOOK_USER
+from flota.specs.stacks.stack_records import RECORD
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Config, Service
 from flota.v1.users_pb2 import Owner

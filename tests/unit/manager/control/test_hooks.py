@@ -3,8 +3,8 @@
 import pytest
 
 from flota.manager.access.fields import admin_fields
-from flota.manager.operations.registries import check_registry_allowed
-from flota.manager.operations.signatures import Unproven, check_signed
+from flota.manager.operations.images.registries import check_registry_allowed
+from flota.manager.operations.images.signatures import Unproven, check_signed
 from flota.rpc.errors import InvalidArgument
 from flota.specs.services.health_checks import health_host
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task

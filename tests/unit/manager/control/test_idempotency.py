@@ -173,7 +173,7 @@ async def test_a_broken_connection_is_reported_as_an_unknown_outcome(control: Lo
 async def test_a_change_waits_out_a_pause_of_the_quorum_and_the_user_learns_of_slow_disks(
     control: Losing, router: LeadsHere, socket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flota.client.slow_calls.COMMAND_NOTICE_DELAY", 0.1)
+    monkeypatch.setattr("flota.client.connection.slow_calls.COMMAND_NOTICE_DELAY", 0.1)
     router.refusal = NoLeader("the swarm has lost its quorum")
     router.refusal.may_be_pause = True
     control.slow_disks = lambda: "m2 (3.0 s for a write)"

@@ -5,12 +5,12 @@ from random import Random
 import pytest
 
 from flota.manager.access.image_rights import limit_images, shared_images
-from flota.manager.operations import services
+from flota.manager.operations.services import services
 from flota.manager.orchestrator.model.tasks import new_task
 from flota.rpc.auth.callers import LOCAL
 from flota.rpc.errors import PermissionDenied
-from flota.specs.image_ownership import BUILT_FOR, namespace_of, why_refused
-from flota.specs.ownership import SHARED
+from flota.specs.access.ownership import SHARED
+from flota.specs.images.image_ownership import BUILT_FOR, namespace_of, why_refused
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState

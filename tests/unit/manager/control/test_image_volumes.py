@@ -7,8 +7,8 @@ import pytest
 from flota.manager.controllers.stacks.data_guard import refusal_to_undo
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
-from flota.manager.operations import services
-from flota.manager.operations.image_volumes import FilesAtRisk
+from flota.manager.operations.admission.image_volumes import FilesAtRisk
+from flota.manager.operations.services import services
 from flota.stacks.model import StackState
 from flota.stacks.plan import DeployPlan, Step
 from flota.stacks.translation.names import IMAGE

@@ -3,9 +3,9 @@
 import pytest
 
 from flota.manager.controllers.stacks.lock import TURN
-from flota.model.stack_records import RECORD
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.stacks.stack_records import RECORD
 from flota.specs.syntax.mounts import parse_mount
 from flota.stacks.translation.names import IMAGE
 from flota.v1.control_pb2 import CheckChangesRequest, CreateServiceRequest, UpdateServiceRequest

@@ -3,13 +3,13 @@
 import pytest
 from google.protobuf import text_format
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.control.one_offs import create_run_task
 from flota.manager.homes.placement.maintenance import why_waits
 from flota.manager.volumes.backups.series import Series, running_task
-from flota.model.ids import new_id
-from flota.model.task_states import is_maintenance
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from flota.specs.ids import new_id
+from flota.specs.task_states import is_maintenance
 from flota.v1.control_pb2 import CreateRunTaskRequest
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import Platform, TaskState

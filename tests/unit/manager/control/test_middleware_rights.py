@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from flota.manager.access.route_rights import limit_names
-from flota.manager.operations import services
-from flota.manager.operations.routes import catalog_of
+from flota.manager.operations.admission.routes import catalog_of
+from flota.manager.operations.services import services
 from flota.rpc.auth.callers import LOCAL
-from flota.specs.ownership import SHARED
+from flota.specs.access.ownership import SHARED
 from flota.specs.routing.resolving import resolve
 from flota.v1.objects_pb2 import Service
 from tests.unit.manager.control.middlewares import ROUTER, labels

@@ -2,9 +2,9 @@
 
 import pytest
 
-from flota.manager.operations.address_capacity import capacity, too_small, use_of
+from flota.manager.operations.networks.address_capacity import capacity, too_small, use_of
 from flota.manager.store import LocalProposer, Store, Transaction
-from flota.model.features import LEVEL
+from flota.specs.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig, TaskState
 

@@ -4,8 +4,8 @@ import pytest
 from google.protobuf import text_format
 
 from flota.manager.operations.rules import check_network
-from flota.model.networks.network_options import is_encrypted
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unsupported
+from flota.specs.networks.network_options import is_encrypted
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,
     GetNetworkRequest,

@@ -7,7 +7,7 @@ from cryptography import x509
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.ca.service import KEPT_REMOVALS
-from flota.manager.clock import seconds
+from flota.manager.clocks.clock import seconds
 from flota.manager.raft.interface import MemberStatus
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, OutOfSequence
 from flota.specs.syntax.mounts import parse_mount

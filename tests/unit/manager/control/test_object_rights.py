@@ -7,13 +7,14 @@ from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.permissions import may_read_secret
 from flota.manager.access.users import Users
 from flota.manager.access.webhooks import admit_webhook
-from flota.manager.operations import networks, services
-from flota.manager.operations.secrets_and_configs import CONFIG, create_file, remove_file
-from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE, USERS
-from flota.model.stack_records import RECORD
+from flota.manager.operations.networks import networks
+from flota.manager.operations.secrets.secrets_and_configs import CONFIG, create_file, remove_file
+from flota.manager.operations.services import services
 from flota.rpc.auth.callers import LOCAL
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.specs.ownership import BACKUP_SECRET, HOOK, HOOK_SERVICE, HOOK_USER, SHARED
+from flota.specs.access.ownership import BACKUP_SECRET, HOOK, HOOK_SERVICE, HOOK_USER, SHARED
+from flota.specs.routing.reverse_proxy import CERTIFICATE, PURPOSE, USERS
+from flota.specs.stacks.stack_records import RECORD
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Config, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec

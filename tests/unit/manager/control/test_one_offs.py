@@ -19,12 +19,12 @@ from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.service_decision import decide
 from flota.manager.problems.rules.stalls import UPDATE_STALLED
 from flota.manager.scheduler.loop import Scheduler
-from flota.model.ids import new_id
-from flota.model.task_states import slot_name
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.contract import methods
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted
-from flota.specs.image_ownership import namespace_of
+from flota.specs.ids import new_id
+from flota.specs.images.image_ownership import namespace_of
+from flota.specs.task_states import slot_name
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest
 from flota.v1.tasks_pb2 import AttachRequest, CopyRequest, ExecRequest, ForwardRequest, ForwardStart, TopRequest
 from flota.v1.types_pb2 import NodeAvailability, Platform, TaskState, UpdateStatus

@@ -4,15 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from flota.dashboard.rights import Rights
+from flota.dashboard.access.rights import Rights
 from flota.manager.access.redaction import shown
 from flota.manager.access.users import Users
 from flota.manager.logbroker.selection import limit_to_stacks
-from flota.manager.operations import git_sync, networks, services
-from flota.model.stack_names import covers
+from flota.manager.operations.networks import networks
+from flota.manager.operations.services import services
+from flota.manager.operations.swarm import git_sync
 from flota.rpc.auth.rights import check_rights_kept
 from flota.rpc.errors import InvalidArgument
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
+from flota.specs.stacks.stack_names import covers
 from flota.v1.following_pb2 import FollowSpec
 from flota.v1.logs_pb2 import LogSelector
 from flota.v1.specs_pb2 import NetworkSpec

@@ -12,8 +12,8 @@ from flota.manager.control.services import create_as_requested, update_as_reques
 from flota.manager.controllers.stacks import lock
 from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.controllers.stacks.runner import Runner
-from flota.model.ids import new_id
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.ids import new_id
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.translation.stack import translate
 from flota.v1 import control_pb2 as api

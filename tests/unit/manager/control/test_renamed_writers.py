@@ -9,7 +9,7 @@ from flota.docker_api import stack_deploys
 from flota.docker_api.translation import original_spec
 from flota.docker_api.translation.fields import Fields
 from flota.manager.homes.placement import lost_writers
-from flota.manager.operations import services
+from flota.manager.operations.services import services
 from flota.stacks.translation.names import IMAGE
 from flota.v1.objects_pb2 import Task
 from tests.unit.manager.control.users import spec, volume

@@ -2,10 +2,10 @@
 
 import pytest
 
-from flota.manager.operations import secrets_and_configs
-from flota.model.stack_records import RECORD
+from flota.manager.operations.secrets import secrets_and_configs
 from flota.rpc.errors import PermissionDenied
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.stacks.stack_records import RECORD
 from flota.stacks.records import REVISION, pack
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec
 from flota.v1.stack_pb2 import StackRevision

@@ -11,11 +11,13 @@ from flota.manager.access.owners import caller_of
 from flota.manager.access.privileged_settings import holds
 from flota.manager.access.users import Users
 from flota.manager.controllers.acme.records import Secrets
-from flota.manager.operations import networks, secrets_and_configs, services
-from flota.model.stack_records import RECORD
+from flota.manager.operations.networks import networks
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services
 from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
-from flota.specs.ownership import FINGERPRINT, HOOK, HOOK_SERVICE, HOOK_USER, SHARED, STACK
+from flota.specs.access.ownership import FINGERPRINT, HOOK, HOOK_SERVICE, HOOK_USER, SHARED, STACK
+from flota.specs.stacks.stack_records import RECORD
 from flota.v1.audit_pb2 import ListAuditRequest
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListFilters, ListSecretsRequest

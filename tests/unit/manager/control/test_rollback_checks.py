@@ -2,9 +2,11 @@
 
 import pytest
 
-from flota.manager import changes
-from flota.manager.operations import secrets_and_configs, services, update_status
-from flota.manager.operations.rollbacks import rollback_refusal
+from flota.manager.operations import changes
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services
+from flota.manager.operations.services.rollbacks import rollback_refusal
+from flota.manager.operations.updates import update_status
 from flota.v1.audit_pb2 import ListAuditRequest
 from tests.unit.manager.control.signatures import ONE, Registry, require
 from tests.unit.manager.control.users import copy, named, spec

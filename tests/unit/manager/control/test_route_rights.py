@@ -7,11 +7,13 @@ import pytest
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.route_rights import check_guards, check_routes
 from flota.manager.access.service_rights import check_service_change
-from flota.manager.operations import networks, secrets_and_configs, services, update_controls
-from flota.model.routes.reverse_proxy import PAGE, PURPOSE, USERS
+from flota.manager.operations.networks import networks
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services, update_controls
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import PermissionDenied
-from flota.specs.ownership import SHARED
+from flota.specs.access.ownership import SHARED
+from flota.specs.routing.reverse_proxy import PAGE, PURPOSE, USERS
 from flota.specs.syntax.traefik import routes_of_labels
 from flota.v1.control_pb2 import RetryCertificateRequest
 from flota.v1.objects_pb2 import Service

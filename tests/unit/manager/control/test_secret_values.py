@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from flota.cli.failures import BadFlag
 from flota.manager.operations.rules import check_not_misread
 from flota.rpc.errors import InvalidArgument
+from flota.terminal.failures import BadFlag
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
 from tests.unit.cli.service_flags import created, updated
 

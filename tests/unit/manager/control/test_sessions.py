@@ -15,7 +15,7 @@ from flota.rpc.auth.callers import set_caller
 from flota.rpc.auth.key_requests import create_request
 from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from flota.simulation.virtual_time import VirtualClock
-from flota.specs.dashboard import challenge_of, parse_group
+from flota.specs.access.dashboard import challenge_of, parse_group
 from flota.v1.sessions_pb2 import (
     CloseSessionRequest,
     CreateCodeRequest,

@@ -7,11 +7,12 @@ import pytest
 from dnslib import DNSRecord
 
 from flota.manager.dispatcher.networks.peers import services_of
-from flota.manager.operations import networks, services
+from flota.manager.operations.networks import networks
+from flota.manager.operations.services import services
 from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver
 from flota.rpc.errors import InvalidArgument, PermissionDenied
-from flota.specs.ownership import ADDED_NAMES, SHARED
+from flota.specs.access.ownership import ADDED_NAMES, SHARED
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 from flota.v1.specs_pb2 import NetworkSpec
 from tests.unit.manager.control.users import named

@@ -2,9 +2,10 @@
 
 import pytest
 
-from flota.manager.changes import Group, commit
-from flota.manager.operations import services, spec_limits
-from flota.manager.operations.spec_limits import MAX_SPEC_BYTES
+from flota.manager.operations.admission import spec_limits
+from flota.manager.operations.admission.spec_limits import MAX_SPEC_BYTES
+from flota.manager.operations.changes import Group, commit
+from flota.manager.operations.services import services
 from flota.rpc.errors import InvalidArgument
 from flota.specs.services.task_templates import example_task, expand
 from flota.v1.control_pb2 import RemoveServiceRequest, UpdateClusterRequest, UpdateServiceRequest

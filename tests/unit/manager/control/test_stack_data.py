@@ -10,7 +10,7 @@ from flota.manager.controllers.stacks.runner import Runner
 from flota.manager.homes.placement.stack_volumes import matches
 from flota.manager.volumes.commands.stack_data import StackData
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.records import KEPT
 from flota.stacks.translation.objects import use_sources

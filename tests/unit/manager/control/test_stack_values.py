@@ -7,10 +7,11 @@ import pytest
 from flota.manager.access.redaction import shown
 from flota.manager.logbroker.selection import limit_to_stacks
 from flota.manager.nodecalls.task_lookup import running_task
-from flota.manager.operations import networks, services
+from flota.manager.operations.networks import networks
+from flota.manager.operations.services import services
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied
+from flota.specs.access.ownership import STACK
 from flota.specs.errors import SpecError
-from flota.specs.ownership import STACK
 from flota.specs.rules.git_sync import check_follow
 from flota.stacks.records import as_config, pack, unpack
 from flota.stacks.translation.exporting import export

@@ -4,9 +4,10 @@ import pytest
 
 from flota.manager.access.owners import caller_of, current_rights
 from flota.manager.access.traffic_rights import check_cluster_stays_reachable
-from flota.manager.operations import networks, services
-from flota.model.networks.node_reach import TUNNEL_PORT
+from flota.manager.operations.networks import networks
+from flota.manager.operations.services import services
 from flota.rpc.errors import InvalidArgument
+from flota.specs.networks.node_reach import TUNNEL_PORT
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import NODE_TUNNELS_OFF, NODE_TUNNELS_REQUIRED
 from flota.v1.users_pb2 import Owner

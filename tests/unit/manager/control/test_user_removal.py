@@ -1,7 +1,7 @@
 """What `user rm` reports about tasks."""
 
 from flota.manager.access.users import Users
-from flota.specs.delegations import removal_effects
+from flota.specs.access.delegations import removal_effects
 from flota.v1 import control_pb2 as api
 from flota.v1.users_pb2 import RemoveUserRequest
 from tests.unit.manager.control.users import act_as

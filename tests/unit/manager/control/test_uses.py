@@ -9,11 +9,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from flota.manager.controllers.stacks.planning import state_of
-from flota.manager.operations import git_sync, notifiers, secrets_and_configs, services
-from flota.model.routes.reverse_proxy import AUTHORITY, CERTIFICATE, ISSUER, MIDDLEWARES, PURPOSE, USERS
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services
+from flota.manager.operations.swarm import git_sync, notifiers
 from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.routing.reverse_proxy import AUTHORITY, CERTIFICATE, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.stacks.pruning import external_by_hand
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListUsesRequest

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from flota.manager.access.volume_rights import admit_volume
-from flota.manager.clock import SystemClock
-from flota.manager.operations import services
+from flota.manager.clocks.clock import SystemClock
+from flota.manager.operations.services import services
 from flota.manager.volumes.commands.node_calls import VolumeCalls
 from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import InvalidArgument, PermissionDenied
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.local_pb2 import CreateVolumeRequest
 from flota.v1.volumes_pb2 import CreateNodeVolumeRequest, ListNodeVolumesRequest, PruneNodeVolumesRequest

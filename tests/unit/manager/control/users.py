@@ -7,10 +7,12 @@ from google.protobuf import text_format
 
 from flota.manager.access.audit import Audit
 from flota.manager.access.owners import caller_of, current_rights
-from flota.manager.operations import Operations, secrets_and_configs, services
+from flota.manager.operations import Operations
+from flota.manager.operations.secrets import secrets_and_configs
+from flota.manager.operations.services import services
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import PermissionDenied
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import Annotations
 from flota.v1.users_pb2 import Owner, User, UserRole

@@ -11,9 +11,9 @@ from flota.manager.controllers.features import WAY_BACK, Features, common_level
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.store import LocalProposer, Store
-from flota.model import features
-from flota.model.features import LEVEL
 from flota.rpc.errors import FailedPrecondition, Unavailable
+from flota.specs import features
+from flota.specs.features import LEVEL
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.raft_pb2 import RaftJoinRequest
 from tests.simulation.virtual_time import run

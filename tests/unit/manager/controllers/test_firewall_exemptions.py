@@ -9,8 +9,8 @@ from flota.manager.controllers.firewall_exemptions import GRACE, ExemptionExpiry
 from flota.manager.migrations import migrate
 from flota.manager.recovery.state import prepare_state
 from flota.manager.store import LocalProposer, Store
-from flota.model.features import FIREWALL_DECIDES, LEVEL
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.features import FIREWALL_DECIDES, LEVEL
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.recovery_pb2 import Recovery
 from flota.v1.store_pb2 import StoreSnapshot

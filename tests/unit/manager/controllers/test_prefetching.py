@@ -8,7 +8,7 @@ import pytest
 from flota.base.background import cancel
 from flota.manager.controllers.prefetching import Prefetcher
 from flota.manager.orchestrator.update import prefetch
-from flota.manager.task_status import note_download
+from flota.manager.reports.task_status import note_download
 from flota.v1.local_pb2 import PrefetchImagesResponse
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import UpdateStatus

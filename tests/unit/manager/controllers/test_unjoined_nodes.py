@@ -3,7 +3,7 @@
 import asyncio
 from contextlib import suppress
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.controllers.unjoined_nodes import UNJOINED_AFTER, UnjoinedNodeReaper, unjoined
 from flota.manager.raft.interface import MembershipRefused, MemberStatus
 from flota.manager.store import LocalProposer, Store

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.dispatcher.identity.clones import (
     BACK_WITHIN,
     RESTART_WITHIN,
@@ -15,7 +15,7 @@ from flota.manager.dispatcher.identity.clones import (
 )
 from flota.manager.dispatcher.session import Session
 from flota.rpc.errors import AlreadyExists, Unavailable
-from flota.specs.node_identity import displaced_data
+from flota.specs.nodes.node_identity import displaced_data
 from flota.v1.dispatcher_pb2 import ReportCloneRequest
 from flota.v1.objects_pb2 import Node, NodeDescription
 from tests.unit.manager.dispatcher.swarm import DISCONNECTED, DOWN, READY, UNKNOWN, DispatcherSwarm

@@ -10,7 +10,7 @@ import pytest
 
 from flota.base.background import cancel
 from flota.base.deadlines import MAX_HEARTBEAT_PAUSE
-from flota.manager.clock import SteadyClock
+from flota.manager.clocks.clock import SteadyClock
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.dispatcher import dispatcher as dispatcher_module
 from flota.manager.dispatcher.liveness.presence import Presence

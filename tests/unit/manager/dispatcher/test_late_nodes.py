@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from flota.base.background import cancel
-from flota.manager.availability import is_flapping, is_given_up, runs_without_daemon
 from flota.manager.dispatcher.term import Term
 from flota.manager.orchestrator.supervision.restart import STOP_TIMEOUT
+from flota.manager.reports.availability import is_flapping, is_given_up, runs_without_daemon
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, Unavailable

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from flota.manager.clocks.time_slicing import do_at_once
 from flota.manager.dispatcher.assignments import Assignments, Urgency
 from flota.manager.dispatcher.loop_rate_limit import LoopShare
 from flota.manager.dispatcher.outbox import MAX_BYTES, MAX_CHANGES, Outbox, gap
 from flota.manager.store import LocalProposer, Store, Transaction
-from flota.manager.time_slicing import do_at_once
 from flota.rpc.errors import Unavailable
 from flota.v1.dispatcher_pb2 import AssignmentsMessage
 from flota.v1.objects_pb2 import Config

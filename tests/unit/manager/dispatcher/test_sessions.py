@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from flota.model.task_states import task_name
 from flota.rpc.auth.callers import Caller
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from flota.rpc.forward import CALLER_KEY
+from flota.specs.task_states import task_name
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import AttachNetworkRequest, SessionRequest
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub

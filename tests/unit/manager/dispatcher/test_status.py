@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from flota.manager.clocks.time_slicing import do_at_once
 from flota.manager.dispatcher.assignments import Assignments
 from flota.manager.dispatcher.status import StatusWriter, Update
 from flota.manager.store import LocalProposer, Store, Transaction
-from flota.manager.time_slicing import do_at_once
 from flota.specs.syntax.ports import parse_port
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus

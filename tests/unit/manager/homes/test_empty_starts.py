@@ -1,7 +1,7 @@
 """Which nodes the remedies name when several tasks have lost their volumes."""
 
 from flota.manager.homes.placement import empty_starts, homes
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from tests.unit.manager.volumes.objects import NO_DB, NO_HOME, cases, changed, home, node, service, store_with, task
 
 SPREAD = service("db", "v{{.Task.Slot}}", replicas=3)

@@ -1,7 +1,7 @@
 """Warnings about changes after which a task would not see a volume's data."""
 
 from flota.manager.homes.preflight import forecast
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.objects_pb2 import Task
 from tests.unit.manager.volumes.objects import (
     ASSIGNED,

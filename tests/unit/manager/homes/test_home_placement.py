@@ -4,7 +4,7 @@ import pytest
 
 from flota.manager.eligibility.demand import Demand
 from flota.manager.homes.placement import bind_homes, home_writes, homes
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.objects_pb2 import BackupSearch, BindHome
 from flota.v1.recovery_pb2 import LostVolume

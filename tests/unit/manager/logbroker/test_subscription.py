@@ -7,7 +7,7 @@ import pytest
 
 from flota.manager.logbroker.missing_nodes import GRACE
 from flota.manager.logbroker.subscription import MAX_WAITING, Subscription
-from flota.specs.log_lines import Line, Source, unpack
+from flota.specs.logs.log_lines import Line, Source, unpack
 from flota.v1.logs_pb2 import SubscribeLogsRequest
 from tests.simulation.virtual_time import run
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.cli.provisioning import network_test
+from flota.admin.provisioning import network_test
 from flota.manager.nodecalls import NetworkCheckCalls, checks
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.errors import Unavailable

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.orchestrator.service_decision import decide
-from flota.model.task_states import slot_name
+from flota.specs.task_states import slot_name
 from tests.unit.manager.orchestrator.situations import Situation
 from tests.unit.manager.orchestrator.traits import time_in_words
 

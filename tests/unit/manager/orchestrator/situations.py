@@ -29,7 +29,7 @@ from textwrap import dedent
 
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.service_decision import decide
-from flota.model.task_states import short_name
+from flota.specs.task_states import short_name
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.types_pb2 import UpdateStatus
 from tests.present_release import new_cluster

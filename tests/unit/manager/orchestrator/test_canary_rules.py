@@ -3,8 +3,8 @@
 Where the result is the update message, `nothing` means that the update goes on or stays paused without a new one.
 """
 
-from flota.manager.operations import gate_status
-from flota.model.task_states import CANARY_SLOTS
+from flota.manager.operations.updates import gate_status
+from flota.specs.task_states import CANARY_SLOTS
 from tests.unit.manager.orchestrator.situations import Situation, check
 
 

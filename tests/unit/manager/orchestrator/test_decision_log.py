@@ -1,6 +1,6 @@
 """The records that say which part of the orchestrator created or stopped a task."""
 
-from flota.manager.operations import decision_log
+from flota.manager.operations.updates import decision_log
 from flota.manager.orchestrator.service_decision import decide
 from flota.v1.objects_pb2 import Service, Task
 from tests.unit.manager.orchestrator.situations import check

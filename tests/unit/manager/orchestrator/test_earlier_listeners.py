@@ -3,7 +3,7 @@
 import pytest
 
 from flota.manager.orchestrator.readiness.earlier_listeners import earlier_listeners
-from flota.model.networks.listening_ports import UDP, set_reported_ports
+from flota.specs.networks.listening_ports import UDP, set_reported_ports
 from flota.v1.objects_pb2 import Service, Task
 
 

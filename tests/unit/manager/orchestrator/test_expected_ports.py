@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.model.networks.listening_ports import UDP
+from flota.specs.networks.listening_ports import UDP
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 from tests.unit.manager.orchestrator.tables import FAILED, SHUTDOWN, Tables

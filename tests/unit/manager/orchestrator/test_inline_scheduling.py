@@ -5,8 +5,8 @@ from collections import Counter
 from collections.abc import Iterable
 from random import Random
 
-from flota.manager.clock import SystemClock
-from flota.manager.leader_loops import leader_loops
+from flota.manager.clocks.clock import SystemClock
+from flota.manager.leader.leader_loops import leader_loops
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.store.schema import StoreObject
 from flota.rpc.errors import Unavailable

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.manager.clocks.time_slicing import do_at_once
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.moves.enforcer import ConstraintEnforcer
@@ -16,7 +17,6 @@ from flota.manager.orchestrator.rollout.results import RolloutRecorder
 from flota.manager.orchestrator.service_decision import decide
 from flota.manager.orchestrator.supervision.lost_nodes.orphans import Orphans
 from flota.manager.store import Event
-from flota.manager.time_slicing import do_at_once
 from flota.v1.store_pb2 import StoreAction
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.traits import NOW

@@ -3,7 +3,7 @@
 Where the result is the update message, `nothing` means that the update goes on or stays paused without a new one.
 """
 
-from flota.manager.operations import gate_status
+from flota.manager.operations.updates import gate_status
 from flota.v1.releases_pb2 import Gate
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.traits import NOW

@@ -2,7 +2,7 @@
 
 from flota.manager.orchestrator.moves import enforcer
 from flota.manager.orchestrator.supervision import disruption, first_move, replacement
-from flota.model.task_states import short_name
+from flota.specs.task_states import short_name
 from tests.unit.manager.orchestrator.situations import Situation, check
 from tests.unit.manager.orchestrator.traits import NOW
 

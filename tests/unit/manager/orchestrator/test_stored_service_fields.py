@@ -1,6 +1,6 @@
 """What decisions store in a service's update status and gate. A new `resumed_at` restarts the deadlines."""
 
-from flota.manager.operations import gate_status, update_status
+from flota.manager.operations.updates import gate_status, update_status
 from flota.v1.objects_pb2 import Service
 from tests.unit.manager.orchestrator.field_changes import changes, written
 from tests.unit.manager.orchestrator.situations import Situation, check

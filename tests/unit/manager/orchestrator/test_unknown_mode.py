@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from flota.client.summaries import mode_words
+from flota.client.text.summaries import mode_words
 from flota.manager.operations.rules import check_service
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.service_decision import decide

@@ -10,7 +10,7 @@ protobuf text, by object. `OBJECTS` in the test lists further objects, and `fact
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.manager.loop_health import Failure
+from flota.manager.loops.loop_health import Failure
 from flota.manager.raft.timings import LeaderOutage
 
 NOW = 4_000_000_000

@@ -6,7 +6,7 @@ from flota.cli.commands.status import _listing, _problems
 from flota.manager.problems import causes
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import CRITICAL, WARNING, Subject
-from flota.specs.problems import by_urgency
+from flota.specs.messages.problems import by_urgency
 
 
 def problem(code, name="web", stack="shop", **fields):

@@ -14,7 +14,7 @@ from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import ADVICE
 from flota.manager.problems.tracker import Tracker
 from flota.rpc.staleness import AS_ASKED
-from flota.specs.problems import is_alarm
+from flota.specs.messages.problems import is_alarm
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.control_pb2 import ListProblemsRequest
 from flota.v1.following_pb2 import FollowedStack

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.problems.model import View
 from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.problems.rules.services import REPLICAS, replicas

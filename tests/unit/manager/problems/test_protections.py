@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from google.protobuf import text_format
 
-from flota.cli.upgrade import protections
+from flota.admin.upgrade import protections
 from flota.client.errors import ClientError
 from flota.v1.objects_pb2 import Service
 from flota.v1.problems_pb2 import Problem

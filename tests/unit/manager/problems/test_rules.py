@@ -13,12 +13,12 @@ import pytest
 from google.protobuf.text_format import Merge
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.problems import catalogue, reference
 from flota.manager.problems.model import CRITICAL, Subject
 from flota.manager.problems.tracker import Tracker
-from flota.specs.notifications import TOPICS
-from flota.specs.problems import by_urgency, is_alarm, severity_word, state_word
+from flota.specs.messages.notifications import TOPICS
+from flota.specs.messages.problems import by_urgency, is_alarm, severity_word, state_word
 from flota.specs.syntax.pairs import split_fields
 from flota.v1.objects_pb2 import Network, Service, Task, VolumeHome
 from flota.v1.problems_pb2 import Acknowledgement

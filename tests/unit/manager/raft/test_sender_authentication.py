@@ -8,8 +8,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from flota.model.features import LEVEL
 from flota.rpc.channels import node_channel
+from flota.specs.features import LEVEL
 from flota.v1.raft_pb2 import Member, RaftBatch, RaftMessage, SnapshotChunk
 from flota.v1.raft_pb2_grpc import RaftTransportStub
 from flota.v1.types_pb2 import NodeRole

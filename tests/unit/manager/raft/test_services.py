@@ -6,10 +6,10 @@ import grpc.aio
 import pytest
 
 from flota.manager.raft.membership_service import MembershipServicer
-from flota.model.error_reasons import Reason, reason_from_text
-from flota.model.features import OLDEST_LEVEL
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
+from flota.specs.features import OLDEST_LEVEL
+from flota.specs.messages.error_reasons import Reason, reason_from_text
 from flota.v1.raft_pb2 import (
     Member,
     MemberTimings,

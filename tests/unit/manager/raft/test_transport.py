@@ -9,9 +9,9 @@ import pytest
 
 from flota.manager.raft import snapshots, transport
 from flota.manager.raft.interface import RaftConfig
-from flota.model.features import LEVEL
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, Unavailable
+from flota.specs.features import LEVEL
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.raft_pb2 import (
     ConfState,

@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 
 from google.protobuf.empty_pb2 import Empty
 
+from flota.admin.recovery.backup_selection import choose_sources
+from flota.admin.recovery.catalog import Catalog
+from flota.admin.recovery.inventory import State, lost_volumes
 from flota.base.background import cancel
-from flota.cli.recovery.backup_selection import choose_sources
-from flota.cli.recovery.catalog import Catalog
-from flota.cli.recovery.inventory import State, lost_volumes
-from flota.manager.leader_loops import leader_loops
+from flota.manager.leader.leader_loops import leader_loops
 from flota.manager.operations import Operations
 from flota.manager.recovery.calls import RecoveryCalls
 from flota.manager.recovery.state import prepare_state

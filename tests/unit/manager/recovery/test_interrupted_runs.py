@@ -4,7 +4,7 @@ import asyncio
 import copy
 
 from flota.manager.controllers.schedules.decide import decide
-from flota.model.task_states import RELEASE_SLOT
+from flota.specs.task_states import RELEASE_SLOT
 from flota.v1.control_pb2 import RunServiceRequest
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.types_pb2 import RestartPolicy, TaskState

@@ -8,15 +8,14 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 from google.protobuf.empty_pb2 import Empty
 
+from flota.admin.recovery.inventory import State, lost_volumes
 from flota.base.background import cancel
-from flota.cli.failures import CommandFailed
-from flota.cli.recovery.inventory import State, lost_volumes
 from flota.manager.alerts.loop import Deliveries, Notifications
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.schedules.loop import Schedules
 from flota.manager.controllers.stacks.loop import StackController
-from flota.manager.leader_loops import loop_groups
-from flota.manager.operations.backup_targets import repository_of
+from flota.manager.leader.leader_loops import loop_groups
+from flota.manager.operations.swarm.backup_targets import repository_of
 from flota.manager.recovery.state import prepare_state
 from flota.manager.recovery.suspension import wait_while
 from flota.manager.volumes.backups.loop import BackupLoop
@@ -24,6 +23,7 @@ from flota.rpc.backups import read_backup
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.specs.recovery import is_isolated
 from flota.stacks.records import pack, unpack
+from flota.terminal.failures import CommandFailed
 from flota.v1.backups_pb2 import (
     BackupRepository,
     BackupStatus,

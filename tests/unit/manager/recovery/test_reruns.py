@@ -5,11 +5,11 @@ import copy
 
 import pytest
 
-from flota.cli.recovery.inventory import State
-from flota.cli.recovery.plan import planned_rerun, planned_start
-from flota.manager.clock import timestamp
-from flota.model.task_states import RELEASE_SLOT, is_terminal
-from flota.specs.ownership import STACK
+from flota.admin.recovery.inventory import State
+from flota.admin.recovery.plan import planned_rerun, planned_start
+from flota.manager.clocks.clock import timestamp
+from flota.specs.access.ownership import STACK
+from flota.specs.task_states import RELEASE_SLOT, is_terminal
 from flota.v1.backups_pb2 import BackupSnapshot, PlanRecoveryRequest
 from flota.v1.control_pb2 import CreateNetworkRequest, UpdateServiceRequest
 from flota.v1.recovery_pb2 import LostVolume

@@ -3,9 +3,9 @@
 import copy
 from random import Random
 
+from flota.manager.clocks.time_slicing import do_at_once
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import Store
-from flota.manager.time_slicing import do_at_once
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task, VolumeHome
 from flota.v1.types_pb2 import TaskState
 from tests.unit.manager.scheduler import cluster

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from flota.manager.clock import SystemClock
+from flota.manager.clocks.clock import SystemClock
 from flota.manager.scheduler.loop import Scheduler
 from flota.v1.objects_pb2 import Task, VolumeHome
 from flota.v1.types_pb2 import TaskState

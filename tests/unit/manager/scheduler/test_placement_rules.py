@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from flota.manager.eligibility.demand import BINPACK, SPREAD, Demand
 from flota.manager.eligibility.filters import FILTERS, explain, refusals
 from flota.manager.scheduler.placement import Group
-from flota.model.networks.network_devices import MAX_DEVICES, has_device, reported
 from flota.specs.constraints import ConstraintError, node_fits, parse
 from flota.specs.limits import ALL_OF_NODE
+from flota.specs.networks.network_devices import MAX_DEVICES, has_device, reported
 from flota.v1.objects_pb2 import Cluster as StoredCluster
 from flota.v1.objects_pb2 import Network, Node, Task
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, NodeTunnels

@@ -10,11 +10,11 @@ from flota.manager.eligibility.affinity import Affinities
 from flota.manager.eligibility.demand import Demand, version_of
 from flota.manager.eligibility.failures import FAILURES_COUNT_FOR
 from flota.manager.eligibility.filters import refusals
-from flota.manager.memory_usage import MemoryUsage
 from flota.manager.scheduler.placement import Group
 from flota.manager.scheduler.priority import Priorities
 from flota.manager.scheduler.shared_fate import ABOVE_TOLERANCE, SharedFate
 from flota.manager.store import Store
+from flota.manager.store.memory_usage import MemoryUsage
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 from tests.unit.manager.scheduler.cluster import GIB, SchedulerNodes, node

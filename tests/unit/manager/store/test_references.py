@@ -4,9 +4,9 @@ import re
 
 from flota.manager.store.references import FIELDS, IMAGE, USER, keys_of
 from flota.manager.store.schema import KINDS
-from flota.model.stack_records import RECORD
-from flota.specs.image_ownership import image_key
-from flota.specs.ownership import HOOK, HOOK_USER
+from flota.specs.access.ownership import HOOK, HOOK_USER
+from flota.specs.images.image_ownership import image_key
+from flota.specs.stacks.stack_records import RECORD
 from flota.v1.objects_pb2 import Config, Service
 
 # A string field may be a reference if its name contains one of these words.

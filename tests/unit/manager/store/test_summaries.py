@@ -4,7 +4,7 @@ import pytest
 
 from flota.manager.store.schema import KINDS, word_of
 from flota.manager.store.summaries import Change
-from flota.specs.notifications import HEARTBEAT
+from flota.specs.messages.notifications import HEARTBEAT
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier

@@ -8,8 +8,8 @@ from google.protobuf.message import Message
 from flota.manager.store import Conflict, LocalProposer, Store, Transaction
 from flota.manager.store.schema import KINDS
 from flota.manager.store.unknown_kinds import closed, opened
-from flota.model.features import Feature
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.features import Feature
 from flota.v1.objects_pb2 import Cluster, Config, Service
 from flota.v1.store_pb2 import Object, ObjectHead, StoreAction, StoreTransaction
 

@@ -16,9 +16,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.background import cancel
 from flota.manager.store import LocalProposer, Store
-from flota.model.features import LEVEL
 from flota.rpc.errors import FlotaError
 from flota.simulation.virtual_time import VirtualClock
+from flota.specs.features import LEVEL
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import NodeAvailability, NodeState, OnLoss, TaskState, Volume

@@ -11,7 +11,7 @@ from flota.manager.homes.preflight import bind_sources
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after
 from flota.manager.volumes.tracking import bind_tracker
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.objects_pb2 import (
     BindHome,
     Task,

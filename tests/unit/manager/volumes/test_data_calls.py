@@ -4,14 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.manager.clock import SystemClock
+from flota.manager.clocks.clock import SystemClock
 from flota.manager.volumes.commands import data_nodes
 from flota.manager.volumes.commands.data_calls import DataCalls
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.auth.rights import check_call
 from flota.rpc.contract import methods
 from flota.rpc.errors import FailedPrecondition, PermissionDenied
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.users_pb2 import UserRole
 from flota.v1.volume_data_pb2 import ExportRequest, ImportRequest, ImportStart

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.manager.clock import SystemClock
+from flota.manager.clocks.clock import SystemClock
 from flota.manager.homes.placement import users
 from flota.manager.homes.states import lineages
 from flota.manager.volumes.commands import acceptance
@@ -13,7 +13,7 @@ from flota.manager.volumes.commands.node_calls import VolumeCalls
 from flota.manager.volumes.tracking import home_tracker
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import PermissionDenied, Unavailable
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.local_pb2 import CreateVolumeResponse, ListVolumesResponse, PruneVolumesResponse
 from flota.v1.types_pb2 import UpdateStatus

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from flota.model.networks.network_options import MTU_OPTION
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.underlay import Underlay, gateways, network_mtu, other_subnets, unfragmented_mtu, versions
+from flota.specs.networks.network_options import MTU_OPTION
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from tests.unit.overlay.inputs import Here, a_change
 from tests.unit.overlay.testbed import APP, BACK, INGRESS, changed, network, port, service

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flota.model.networks.mac_addresses import mac_of
 from flota.overlay import addresses
 from flota.overlay.desired.forwarding import Forwarding, difference
 from flota.overlay.errors import BadAddress
+from flota.specs.networks.mac_addresses import mac_of
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from tests.unit.overlay.forwarding import wanted
 

@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from flota.model.networks.network_options import DNS_CACHE_TIMEOUT
 from flota.overlay.desired.assignments import Model
 from flota.overlay.dns.resolver import Resolver
+from flota.specs.networks.network_options import DNS_CACHE_TIMEOUT
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from tests.unit.overlay.inputs import a_change, a_network
 from tests.unit.overlay.questions import question

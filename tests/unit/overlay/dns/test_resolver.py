@@ -6,8 +6,8 @@ from random import Random
 import pytest
 from dnslib import DNSRecord
 
-from flota.model.networks.network_options import CEDED_CLAIM
 from flota.overlay.dns.resolver import Resolver, links_of, may_be_public
+from flota.specs.networks.network_options import CEDED_CLAIM
 from flota.v1.objects_pb2 import Task
 from tests.unit.overlay.inputs import Here, a_change, a_peer
 from tests.unit.overlay.questions import question

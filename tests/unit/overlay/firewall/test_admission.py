@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from flota.model.networks.node_ports import TCP
+from flota.specs.networks.node_ports import TCP
 from flota.v1.objects_pb2 import FirewallExemptions
 from tests.unit.overlay.testbed import (
     APP,

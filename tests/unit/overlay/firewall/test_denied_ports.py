@@ -1,9 +1,9 @@
 """The ports that a firewall denies, as the node reports them."""
 
-from flota.model.networks.node_ports import TCP
 from flota.overlay.firewall.denied_ports import denied_ports
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
 from flota.overlay.ingress.exempt_ports import Exempt, closed_and_bypassed
+from flota.specs.networks.node_ports import TCP
 from tests.unit.overlay.testbed import in_testbed
 
 UFW = """-P INPUT DROP

@@ -2,8 +2,8 @@
 
 from unittest.mock import Mock
 
-from flota.model.networks.node_reach import tunnel_address_of
 from flota.overlay.firewall import node_namespace
+from flota.specs.networks.node_reach import tunnel_address_of
 
 
 def test_a_conntrack_failure_does_not_hide_a_reload_and_is_retried(tmp_path, monkeypatch):

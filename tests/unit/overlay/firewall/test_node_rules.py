@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from flota.base import conditions
-from flota.model.networks.node_reach import tunnel_address_of
 from flota.overlay.firewall import foreign_firewalls, nat_hooks, router
 from flota.overlay.firewall.dropping_chains import dropping_chains
 from flota.overlay.firewall.rules import PRECEDE_DOCKER, node_rules
 from flota.overlay.kernel import libnftables
+from flota.specs.networks.node_reach import tunnel_address_of
 from tests.unit.overlay.testbed import (
     INTERNAL,
     REFUSED,

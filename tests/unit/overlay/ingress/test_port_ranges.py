@@ -8,13 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flota.manager.eligibility.demand import host_ports
-from flota.model.networks.port_ranges import port_ranges
-from flota.model.networks.target_ports import published_target_ports, target_ports_of
 from flota.overlay.desired import published_ports as publish
 from flota.overlay.desired.published_ports import NodePorts, Ports, Target
 from flota.overlay.ingress.host_ports import Holder, HostPorts
 from flota.overlay.tasks.segments import Uplink, Uplinks
 from flota.specs.errors import SpecError
+from flota.specs.networks.port_ranges import port_ranges
+from flota.specs.networks.target_ports import published_target_ports, target_ports_of
 from flota.specs.rules.service import _check_ports, check_endpoint
 from flota.specs.syntax.ports import parse_port
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService

@@ -2,9 +2,9 @@
 
 from random import Random
 
-from flota.model.networks.target_ports import peer_target_ports, target_ports_of
 from flota.overlay.desired.published_ports import ingress_ports, network_change
 from flota.reverse_proxy.model import Model
+from flota.specs.networks.target_ports import peer_target_ports, target_ports_of
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ServiceSpec

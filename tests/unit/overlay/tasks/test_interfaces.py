@@ -2,9 +2,9 @@
 
 import pytest
 
-from flota.model.networks.network_options import MTU_OPTION
 from flota.overlay.desired.underlay import Underlay
 from flota.overlay.tasks import interfaces
+from flota.specs.networks.network_options import MTU_OPTION
 from tests.unit.overlay.testbed import APP, BACK, INGRESS, INTERNAL, changed, network, task
 
 NARROW_INGRESS = network(9, "ingress", ingress=True, driver={"options": {MTU_OPTION: "1200"}})

@@ -2,8 +2,8 @@
 
 import pytest
 
-from flota.model.networks.listening_ports import UDP
 from flota.overlay.tasks.reachable_ports import is_reachable_by_ipv6
+from flota.specs.networks.listening_ports import UDP
 from tests.unit.overlay.testbed import APP, BACK, INGRESS, changed, network, port, task
 
 IPV4_INGRESS = network(9, "ingress", ipv6=False, ingress=True)

@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from flota.model.networks.network_options import MTU_OPTION, TOGETHER_OPTION
 from flota.overlay.errors import (
     NoSuchDevice,
     PortTaken,
 )
 from flota.overlay.kernel import spare_namespaces
 from flota.overlay.tasks import lan
+from flota.specs.networks.network_options import MTU_OPTION, TOGETHER_OPTION
 from tests.unit.overlay.testbed import (
     BACK,
     INTERNAL,

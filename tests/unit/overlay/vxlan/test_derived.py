@@ -8,10 +8,6 @@ from hypothesis import strategies as st
 
 from flota.manager.dispatcher.networks.node_macs import NodeMacs
 from flota.manager.ipam.networks import FIRST_VNI, LAST_VNI, Networks
-from flota.model import features
-from flota.model.networks import node_reach
-from flota.model.networks.mac_addresses import mac_of
-from flota.model.networks.network_options import is_encrypted
 from flota.overlay import addresses
 from flota.overlay.desired import sticky
 from flota.overlay.desired import tunnel_keys as keys
@@ -21,6 +17,10 @@ from flota.overlay.desired.underlay import Underlay, network_mtu, unfragmented_m
 from flota.overlay.firewall.rules import WAN_PREFIX
 from flota.overlay.firewall.source_guard import _link_local
 from flota.overlay.tasks import egress
+from flota.specs import features
+from flota.specs.networks import node_reach
+from flota.specs.networks.mac_addresses import mac_of
+from flota.specs.networks.network_options import is_encrypted
 from flota.specs.networks.small_mtu import keep_ipv6
 from flota.v1.objects_pb2 import Cluster, Network, Node
 from flota.v1.types_pb2 import NodeTunnels

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from flota.model.networks.node_reach import TUNNEL_RANGES, probe_address_of, tunnel_address_of
 from flota.overlay.wan.links import Links, Seen, endpoints_of
+from flota.specs.networks.node_reach import TUNNEL_RANGES, probe_address_of, tunnel_address_of
 from flota.v1.dispatcher_pb2 import WanNode
 from tests.unit.overlay.testbed import changed
 

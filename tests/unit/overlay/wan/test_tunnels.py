@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from flota.model.networks.node_reach import probe_address_of, tunnel_address_of
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import Links, Setting
 from flota.overlay.wireguard.programs import PROGRAM
+from flota.specs.networks.node_reach import probe_address_of, tunnel_address_of
 from flota.v1.dispatcher_pb2 import WanNode
 from tests.unit.overlay.inputs import a_change
 from tests.unit.overlay.testbed import (

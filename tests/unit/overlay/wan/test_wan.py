@@ -4,12 +4,12 @@ import math
 
 import pytest
 
-from flota.cli.doctor.node_tunnels import node_tunnels
+from flota.admin.doctor.node_tunnels import node_tunnels
 from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.dispatcher.sanitizing import described
-from flota.model.networks.node_reach import TUNNEL_RANGES, is_hidden, is_inside, open_address_of, tunnel_address_of
 from flota.overlay.wan.device import peers_in
 from flota.overlay.wan.links import UNREACHABLE_TIMEOUT, Links, Seen, wan_mtu
+from flota.specs.networks.node_reach import TUNNEL_RANGES, is_hidden, is_inside, open_address_of, tunnel_address_of
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
 from flota.v1.types_pb2 import NodeState, NodeTunnels, TunnelKey
 

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 from google.protobuf import text_format
 
-from flota.model import task_states
+from flota.specs import task_states
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import NodeState, TaskState

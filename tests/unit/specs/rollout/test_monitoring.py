@@ -4,7 +4,7 @@ import copy
 
 import pytest
 
-from flota.manager.task_status import note_start
+from flota.manager.reports.task_status import note_start
 from flota.specs.rollout.monitoring import Result, has_crashed_recently, is_crash_looping, monitor
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState, TaskStatus

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.model.networks.listening_ports import UDP
+from flota.specs.networks.listening_ports import UDP
 from flota.specs.rollout.port_hints import port_hint
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig, TaskState

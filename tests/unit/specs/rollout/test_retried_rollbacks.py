@@ -1,6 +1,6 @@
 """A waiting command counts a completed rollback as its success only if a user has retried that rollback."""
 
-from flota.manager.operations import update_status
+from flota.manager.operations.updates import update_status
 from flota.specs.rollout.updates import is_retried_rollback, is_rolling_back
 from flota.v1.objects_pb2 import Service
 

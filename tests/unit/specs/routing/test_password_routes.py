@@ -3,7 +3,7 @@
 import pytest
 
 from flota.manager.dispatcher.networks.reverse_proxies import ReverseProxies
-from flota.model.routes.route_order import resolution_of
+from flota.specs.routing.route_order import resolution_of
 from flota.specs.syntax.routes import parse_route
 from flota.v1.dispatcher_pb2 import NetworkService
 from flota.v1.objects_pb2 import Cluster, Service

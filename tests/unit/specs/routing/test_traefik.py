@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flota.model.routes.reverse_proxy import LATCH, MIDDLEWARES, PURPOSE, place_of
+from flota.specs.access.ownership import SHARED, STACK
 from flota.specs.errors import SpecError
-from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.definitions import read_file
 from flota.specs.routing.matching import Request, route_for
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
+from flota.specs.routing.reverse_proxy import LATCH, MIDDLEWARES, PURPOSE, place_of
 from flota.specs.rules.routes import check_routes
 from flota.specs.syntax.routes import parse_route
 from flota.specs.syntax.traefik import follow_labels, read_labels, routes_of_labels

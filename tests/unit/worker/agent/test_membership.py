@@ -12,8 +12,8 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from flota.manager.availability import is_restarting
 from flota.manager.ca.certificates import Signer, create_request, create_root
+from flota.manager.reports.availability import is_restarting
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.servers import node_server

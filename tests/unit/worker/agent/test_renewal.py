@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.model.error_reasons import Reason
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.messages.error_reasons import Reason
 from flota.v1.logs_pb2 import SubscribeLogsRequest
 from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.objects_pb2 import NodeDescription, Service

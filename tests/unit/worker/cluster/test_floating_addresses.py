@@ -7,7 +7,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from flota.model.networks.floating_addresses import PERIOD
+from flota.specs.networks.floating_addresses import PERIOD
 from flota.v1.dispatcher_pb2 import RenewAddressesRequest, RenewAddressesResponse, SessionMessage
 from flota.v1.dispatcher_pb2_grpc import FloatingAddressesServicer, add_FloatingAddressesServicer_to_server
 from flota.v1.objects_pb2 import FloatingAddress

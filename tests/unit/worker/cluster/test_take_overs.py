@@ -6,8 +6,8 @@ from contextlib import nullcontext
 
 import pytest
 
+from flota.admin.take_over.journal import FormerState, Journal, Journals, Phase
 from flota.base import conditions
-from flota.cli.take_over.journal import FormerState, Journal, Journals, Phase
 from flota.worker.cluster.take_overs import check_take_overs
 
 RAN = [FormerState("1", "s-db-1", "always", True, ""), FormerState("2", "s-job-1", "no", False, "")]

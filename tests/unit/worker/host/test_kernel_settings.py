@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.machine import installation
+from flota.admin.machine import installation
 from flota.worker.host import kernel_settings
 from flota.worker.runtime.machine import is_system_service
 

@@ -11,8 +11,8 @@ import pytest
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.dispatcher.images.holders import ImageHolders
-from flota.model.image_references import ImageReference
 from flota.rpc.auth.identity import Identity
+from flota.specs.images.image_references import ImageReference
 from flota.v1.images_pb2 import (
     ClaimLayerRequest,
     ClaimLayerResponse,

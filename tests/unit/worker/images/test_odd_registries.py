@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from flota.base import conditions
-from flota.worker.images import transfer
+from flota.worker.images.distribution import transfer
 from flota.worker.images.errors import BadImage, PullRefused, RateLimited
 from flota.worker.images.store import ImageStore
 from tests.unit.worker.images.making import MadeImage, tar

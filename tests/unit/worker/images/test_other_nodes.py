@@ -13,10 +13,10 @@ from random import Random
 import pytest
 
 from flota.manager.dispatcher.images.holders import MAX_HOLDERS, ImageHolders
-from flota.model.image_references import ImageReference
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.channels import peer_channel
 from flota.rpc.errors import PermissionDenied, ResourceExhausted, Unavailable
+from flota.specs.images.image_references import ImageReference
 from flota.v1.auth_pb2 import CALLER_WORKER
 from flota.v1.images_pb2 import (
     GetImageHoldersResponse,
@@ -25,7 +25,7 @@ from flota.v1.images_pb2 import (
 )
 from flota.v1.images_pb2_grpc import NodeImagesStub
 from flota.v1.types_pb2 import Platform
-from flota.worker.images.archives import made
+from flota.worker.images.archives.archives import made
 from flota.worker.images.errors import ImageNotFound
 from flota.worker.images.peer_transfer import fetching, serving
 from flota.worker.images.peer_transfer.fetching import NodesUnavailable, OtherNodes
@@ -283,7 +283,7 @@ async def test_the_last_tagged_image_wins_after_the_clock_was_set_back(
     nodes = [await cluster.node(f"n{number}", f"127.0.0.1{number}") for number in (1, 2, 3)]
     await nodes[0].load(parts(docker_save([(APP, ["app:latest"])])))
     first, successor = await nodes[2].resolve("app"), MadeImage([BASE], {"Cmd": ["/next"]})
-    monkeypatch.setattr("flota.worker.images.naming.wall_time", lambda: 1000.0)
+    monkeypatch.setattr("flota.worker.images.index.naming.wall_time", lambda: 1000.0)
     await nodes[builder].load(parts(docker_save([(successor, ["app:latest"])])))
     second = await nodes[2].resolve("app")
     await nodes[0].tag(APP.id, "app")

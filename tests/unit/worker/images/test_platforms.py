@@ -3,7 +3,7 @@
 import pytest
 
 from flota.rpc.errors import InvalidArgument
-from flota.worker.images.archives import choose
+from flota.worker.images.archives.archives import choose
 from flota.worker.images.errors import WrongPlatform
 from flota.worker.images.platforms import MachinePlatform, amd64_level
 

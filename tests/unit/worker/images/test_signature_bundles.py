@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from flota.manager.operations.signatures import Unproven, Wanted, prove
+from flota.manager.operations.images.signatures import Unproven, Wanted, prove
 from flota.rpc.errors import InvalidArgument
 from flota.specs.rules.images import COSIGN_PREDICATE
 from tests.unit.worker.images.making import sha256

@@ -19,13 +19,14 @@ import pytest
 
 from flota.rpc.errors import InvalidArgument, Unavailable
 from flota.v1.local_pb2 import Image, ImportImageRequest
-from flota.worker.images import index_store, layers
-from flota.worker.images.compression import Readable
 from flota.worker.images.errors import BadImage, ImageInUse, ImageNotFound
-from flota.worker.images.garbage_collection import no_needs
-from flota.worker.images.index import Index
+from flota.worker.images.index import index_store
+from flota.worker.images.index.index import Index
+from flota.worker.images.layers import layers
+from flota.worker.images.layers.compression import Readable
+from flota.worker.images.layers.unpack import Unpacked, unpack
+from flota.worker.images.removal.garbage_collection import no_needs
 from flota.worker.images.store import ImageStore
-from flota.worker.images.unpack import Unpacked, unpack
 from tests.unit.worker.images.making import INDEX, MadeImage, directory, docker_save, layout, parts, sha256, tar
 
 pytestmark = pytest.mark.needs("root")

@@ -18,8 +18,8 @@ from flota.rpc.errors import Unavailable
 from flota.v1.images_pb2 import GetImageHoldersResponse, LayerPart
 from flota.v1.local_pb2 import PrefetchImagesRequest
 from flota.worker.images import progress as progress_module
-from flota.worker.images import transfer
 from flota.worker.images.calls import ImageCalls
+from flota.worker.images.distribution import transfer
 from flota.worker.images.peer_transfer import fetching, receiving, sending, wire
 from flota.worker.images.peer_transfer.fetching import Holder, NodesUnavailable, Source, _Attempts
 from flota.worker.images.progress import Progress, observer, observing

@@ -6,12 +6,12 @@ import threading
 
 import pytest
 
-from flota.model.image_references import ImageReference
 from flota.rpc.errors import FlotaError
-from flota.specs.image_ownership import pull_receipt
-from flota.worker.images import sources
+from flota.specs.images.image_ownership import pull_receipt
+from flota.specs.images.image_references import ImageReference
+from flota.worker.images.distribution import sources
 from flota.worker.images.errors import PullRefused
-from flota.worker.images.index import Index
+from flota.worker.images.index.index import Index
 from flota.worker.images.registry import fetching, repository
 from tests.unit.worker.images.making import MadeImage, tar
 from tests.unit.worker.images.nodes import cluster  # noqa: F401

@@ -12,8 +12,8 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from flota.model.task_states import RELEASE_SLOT, RUN_SLOTS
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
+from flota.specs.task_states import RELEASE_SLOT, RUN_SLOTS
 from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.logs_pb2 import LogOptions, LogSelector, SubscribeLogsRequest
 from flota.v1.objects_pb2 import Node, Task

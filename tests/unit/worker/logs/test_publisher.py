@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from flota.rpc.channels import node_channel
-from flota.specs.log_cursor import LogCursor
-from flota.specs.log_lines import line_of
+from flota.specs.logs.log_cursor import LogCursor
+from flota.specs.logs.log_lines import line_of
 from flota.v1.logs_pb2 import LogOptions, LogStream, SubscribeLogsRequest
 from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.types_pb2 import TaskState

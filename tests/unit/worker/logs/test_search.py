@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.specs.log_cursor import Position
+from flota.specs.logs.log_cursor import Position
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs import files
 from flota.worker.logs.entries import AccessParser, Parser

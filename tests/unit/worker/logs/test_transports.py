@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from flota.base.traffic.tcp_connections import Measurements
-from flota.model.log_drivers import Address
+from flota.specs.logs.log_drivers import Address
 from flota.worker.logs.shipping import transports
 from tests.cluster.images.authority import Authority
 from tests.simulation.scenes import on_virtual_time

@@ -5,9 +5,9 @@ from contextlib import aclosing, closing
 
 import pytest
 
-from flota.specs.line_breaks import LineBreaks, Previews
-from flota.specs.log_cursor import position_of
-from flota.specs.log_lines import line_of, message_of, unpack
+from flota.specs.logs.line_breaks import LineBreaks, Previews
+from flota.specs.logs.log_cursor import position_of
+from flota.specs.logs.log_lines import line_of, message_of, unpack
 from flota.v1.logs_pb2 import LogOptions
 from flota.worker.logs import merging
 from flota.worker.logs.changes import Changes

@@ -8,11 +8,12 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ContainerSpec, TaskSpec
 from flota.v1.types_pb2 import ResourceRequirements
 from flota.worker.images.config import ImageConfig
-from flota.worker.runtime import bundle, capabilities
-from flota.worker.runtime.bundle import HostMount
+from flota.worker.runtime.configuration import bundle
+from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import Container
 from flota.worker.runtime.machine import Machine
-from flota.worker.runtime.users import Account
+from flota.worker.runtime.security import capabilities
+from flota.worker.runtime.security.users import Account
 
 ROOT = Account(0, 0, (), "/root")
 MACHINE = Machine(

@@ -11,9 +11,11 @@ from pathlib import Path
 import pytest
 
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime import entrypoint, mount_config, mounts, oci, rootfs_paths
-from flota.worker.runtime.bundle import HostMount
+from flota.worker.runtime.configuration import mount_config
+from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, BadProgram, ContainerError, Exit, signal_number
+from flota.worker.runtime.execution import entrypoint, oci
+from flota.worker.runtime.filesystem import mounts, rootfs_paths
 
 
 @pytest.fixture
@@ -177,7 +179,7 @@ def test_only_the_init_process_goes_on_to_a_later_program_in_path(root: Path) ->
 def test_a_registered_format_excuses_only_its_own_files(root: Path, rule: str, monkeypatch) -> None:
     (entries := root / "formats").mkdir()
     (entries / "x").write_text(f"enabled\ninterpreter /bin/x\nflags: F\n{rule}\n")
-    monkeypatch.setattr("flota.worker.runtime.binary_formats._ENTRIES", entries)
+    monkeypatch.setattr("flota.worker.runtime.execution.binary_formats._ENTRIES", entries)
     for name, text in {"p.x": " aB", "q": " ab"}.items():
         (root / name).write_text(text)
         (root / name).chmod(0o755)

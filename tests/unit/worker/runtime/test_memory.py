@@ -10,13 +10,13 @@ from types import SimpleNamespace
 import pytest
 
 from flota.base.background import cancel
-from flota.specs.node_memory import system_reserve
+from flota.specs.nodes.node_memory import system_reserve
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount, NodePressure
 from flota.worker.agent.node_pressure import Gauge
 from flota.worker.host import memory
 from flota.worker.host.memory import MemoryGuard
-from flota.worker.runtime.memory_groups import MemoryGroups, Shortage
+from flota.worker.runtime.cgroups.memory_groups import MemoryGroups, Shortage
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.worker.runtime.bundles import MACHINE
 

@@ -3,8 +3,8 @@
 import pytest
 
 from flota.v1.types_pb2 import ResourceRequirements
-from flota.worker.runtime.helper_groups import HelperGroups
-from flota.worker.runtime.limits import Ability, resources
+from flota.worker.runtime.cgroups.helper_groups import HelperGroups
+from flota.worker.runtime.configuration.limits import Ability, resources
 from flota.worker.runtime.machine import missing_controllers
 
 

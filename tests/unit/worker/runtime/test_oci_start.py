@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from flota.worker.runtime.container import ContainerError
-from flota.worker.runtime.oci import Program
+from flota.worker.runtime.execution.oci import Program
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.model.networks.network_options import BRIDGE, HOST, NONE
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from flota.specs.networks.network_options import BRIDGE, HOST, NONE
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.dispatcher_pb2 import AttachNetworkRequest
 from flota.v1.objects_pb2 import Task

@@ -6,11 +6,11 @@ from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
-from flota.specs.image_ownership import BUILT_FOR
+from flota.specs.images.image_ownership import BUILT_FOR
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import BadContainer, Exit
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.tasks.hooks import STEP_SUFFIX, HookFailed, remove_steps, run_commands, run_steps
 from flota.worker.tasks.preparing import prepare, prepare_with_steps
 from tests.unit.worker.node import Node, virtual

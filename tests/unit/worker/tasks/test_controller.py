@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from flota.base import conditions
-from flota.model.ids import container_id
 from flota.overlay import BadAddress, UnknownNetwork
 from flota.rpc.errors import Unavailable
+from flota.specs.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, PortConfig, RestartPolicy, TaskState, TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import ImageNotFound
 from flota.worker.runtime.container import BadContainer, ContainerError, NotStarted, Phase
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.tasks import state_machine
 from flota.worker.tasks.deferred_cleanup import LONGEST
 from flota.worker.tasks.teardown import CLEAN_UP_TIMEOUT, KILL_TIMEOUT, STUCK

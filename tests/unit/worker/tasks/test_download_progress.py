@@ -6,13 +6,13 @@ from functools import partial
 import pytest
 
 from flota.base.fairness import current_owner
-from flota.cli.output.tasks import print_tasks
 from flota.rpc.errors import Unavailable
-from flota.specs.status_phrases import download_in_words
+from flota.specs.messages.status_phrases import download_in_words
+from flota.terminal.output.tasks import print_tasks
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
+from flota.worker.images.distribution.pull import Puller
 from flota.worker.images.progress import Arrivals, Progress, Transfer, ignore, observing
-from flota.worker.images.pull import Puller
 from flota.worker.tasks.download_progress import DownloadProgress
 from tests.unit.worker.node import Life, task, virtual
 from tests.unit.worker.tasks.support import Downloading

@@ -9,7 +9,7 @@ from prometheus_client import REGISTRY
 
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import HealthConfig
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.tasks.readiness.health import Check, Health, Unhealthy, checks_early, merged
 from tests.simulation import virtual_time
 from tests.unit.worker.node import virtual

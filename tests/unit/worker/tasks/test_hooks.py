@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from flota.base import conditions
-from flota.model.task_states import RELEASE_SLOT
+from flota.specs.task_states import RELEASE_SLOT
 from flota.v1.types_pb2 import Mount, RestartPolicy, TaskState, TaskStatus
 from flota.worker.runtime.container import Phase
 from flota.worker.tasks.hooks import STEP_SUFFIX

@@ -7,10 +7,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from flota.model.task_states import short_name
+from flota.specs.task_states import short_name
 from flota.v1.types_pb2 import RestartPolicy
 from flota.worker.runtime.container import ContainerState, Exit, Phase, Running
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.tasks.journal import Journal
 from flota.worker.tasks.state_machine import COMPLETE, SHUTDOWN
 from tests.unit.worker.node import Node, found, virtual

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from flota.model.networks.listening_ports import LONG_TIMEOUT, SHORT_TIMEOUT, UDP
+from flota.specs.networks.listening_ports import LONG_TIMEOUT, SHORT_TIMEOUT, UDP
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import HealthConfig, Mount, TaskState, TaskStatus

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from flota.model.ids import container_id
+from flota.specs.ids import container_id
 from flota.specs.rules.templates import FIELDS, check_template
 from flota.specs.services.task_templates import template_data
 from flota.templates import Strings

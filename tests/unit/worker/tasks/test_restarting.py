@@ -7,7 +7,7 @@ import pytest
 
 from flota.v1.types_pb2 import HealthConfig, RestartPolicy, TaskState
 from flota.worker.runtime.container import ContainerError
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from tests.unit.worker.node import SHUTDOWN, Life, Node, task, virtual
 
 

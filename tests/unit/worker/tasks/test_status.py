@@ -7,15 +7,15 @@ from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 
-from flota.model.error_reasons import Reason
-from flota.model.ids import container_id
-from flota.specs.status_phrases import AWAITS_HEALTH, LEASE_KILL_ERROR
+from flota.specs.ids import container_id
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.messages.status_phrases import AWAITS_HEALTH, LEASE_KILL_ERROR
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, ContainerStatus, TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import RateLimited
 from flota.worker.runtime.container import BadProgram, ContainerError, Exit, Phase, WrongStorage
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.tasks.state_machine import COMPLETE, FAILED, READY, RUNNING, SHUTDOWN, STARTING
 from flota.worker.tasks.teardown import STUCK
 from tests.unit.worker.node import REMOVE, Life, Node, found, task, virtual

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_rounds_pb2 import RoundRequest
 from flota.v1.volume_transfers_pb2 import (
@@ -20,8 +20,8 @@ from flota.v1.volume_transfers_pb2 import (
     RetireVolumeRequest,
     SendVolumeRequest,
 )
-from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import copy_store, histories, storage_markers
 from flota.worker.volumes.copies.calls import RoundCalls, why_not_sent
 from flota.worker.volumes.copies.snapshots import NoState

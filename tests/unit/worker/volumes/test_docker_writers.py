@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from flota.admin.take_over.journal import Journal, Journals, Phase
 from flota.base import conditions
-from flota.cli.take_over.journal import Journal, Journals, Phase
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
 from flota.worker.volumes.docker_writers import DockerWriters

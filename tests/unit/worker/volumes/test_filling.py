@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError
+from flota.worker.runtime.execution import processes
 from flota.worker.volumes import copy_up, filling, storage_markers
 from flota.worker.volumes.transfer import tree
 from tests.unit.worker.volumes.transfer.trees import account

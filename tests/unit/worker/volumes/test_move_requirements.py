@@ -12,7 +12,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime import engine_socket
+from flota.worker.runtime.filesystem import engine_socket
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import requirements

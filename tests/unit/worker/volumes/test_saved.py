@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.model.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
 from flota.rpc.errors import Unavailable
-from flota.worker.runtime.image_volumes import has_writes
+from flota.specs.volumes.volume_labels import SAVED_PATH, SAVED_RUN_TIME
+from flota.worker.runtime.storage.image_volumes import has_writes
 from flota.worker.volumes import saved
 from flota.worker.volumes.store import Volumes
 

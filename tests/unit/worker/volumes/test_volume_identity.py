@@ -11,12 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.model.volumes.volume_labels import ANONYMOUS
 from flota.specs.syntax.mounts import parse_mount
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount
-from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer, ContainerError, WrongStorage
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import driver_mounts, histories, storage_markers, store
 from flota.worker.volumes.calls import all_described
 from flota.worker.volumes.copy_store import Copies

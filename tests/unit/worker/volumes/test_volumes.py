@@ -24,8 +24,8 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.types_pb2 import Driver, Mount, Volume
 from flota.worker.agent.description import Description, describe
-from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError
+from flota.worker.runtime.execution import processes
 from flota.worker.volumes import driver_mounts
 from flota.worker.volumes.calls import VolumeCalls, without_credentials
 from flota.worker.volumes.store import Volumes
@@ -484,9 +484,11 @@ async def test_a_share_is_mounted_for_its_first_user_and_unmounted_after_its_las
 
     mounted = []
     monkeypatch.setattr(driver_mounts, "mount", mount)
-    monkeypatch.setattr("flota.worker.runtime.mounts.is_mounted", mounted.__contains__)
-    monkeypatch.setattr("flota.worker.runtime.mounts.unmount", mounted.remove)
-    monkeypatch.setattr("flota.worker.runtime.mounts.bind", lambda *paths: pytest.fail("the options are unchanged"))
+    monkeypatch.setattr("flota.worker.runtime.filesystem.mounts.is_mounted", mounted.__contains__)
+    monkeypatch.setattr("flota.worker.runtime.filesystem.mounts.unmount", mounted.remove)
+    monkeypatch.setattr(
+        "flota.worker.runtime.filesystem.mounts.bind", lambda *paths: pytest.fail("the options are unchanged")
+    )
     for user in ("first", "second"):
         for wanted in (share(tmp_path), Mount(source="share"), Mount(source="plain")):
             await calls.volumes.use(user, wanted, tmp_path / "nothing", new_options=True)

@@ -6,7 +6,7 @@ from prometheus_client import CollectorRegistry
 
 from flota.manager.metrics.store_gauges import CertificateMetrics
 from flota.manager.store import LocalProposer, Store
-from flota.model.routes.reverse_proxy import CERTIFICATE, PURPOSE
+from flota.specs.routing.reverse_proxy import CERTIFICATE, PURPOSE
 from flota.v1.objects_pb2 import Secret, Service
 from tests.certificates import certificate_for
 from tests.unit.manager.problems.support import found

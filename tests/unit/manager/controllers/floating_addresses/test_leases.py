@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flota.manager.controllers.floating_addresses.leases import Grants, successors
-from flota.model.networks.floating_addresses import LEASE, MARGIN, PERIOD
+from flota.specs.networks.floating_addresses import LEASE, MARGIN, PERIOD
 from flota.v1.objects_pb2 import FloatingAddress
 from flota.worker.cluster.floating_addresses import Leases
 

@@ -14,9 +14,9 @@ from flota.manager.controllers.git_sync.repository import Repositories, queue_of
 from flota.manager.controllers.git_sync.working_trees import WorkingTrees
 from flota.manager.dispatcher.images.access import ImageAccess
 from flota.manager.eligibility.nodes import NodeInfo
-from flota.manager.memory_usage import MemoryUsage
+from flota.manager.store.memory_usage import MemoryUsage
 from flota.rpc.auth.callers import Caller
-from flota.specs.git_sync import Preparation, state_of
+from flota.specs.stacks.git_sync import Preparation, state_of
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.following_pb2 import FollowStatus, ReadCommitRequest, ReadCommitResponse
 from flota.v1.objects_pb2 import Node

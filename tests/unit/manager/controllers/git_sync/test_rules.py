@@ -5,8 +5,8 @@ import pytest
 from flota.manager.controllers.git_sync import decisions
 from flota.manager.controllers.git_sync.decisions import Step
 from flota.specs.errors import SpecError
-from flota.specs.git_sync import state_of
 from flota.specs.rules.git_sync import check_follow
+from flota.specs.stacks.git_sync import state_of
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
 from flota.v1.stack_pb2 import StackRun
 

@@ -18,7 +18,7 @@ from flota.manager.controllers.notifications.limits import fitted
 from flota.manager.controllers.notifications.shortening import shortened, size_of
 from flota.manager.problems.model import CRITICAL, WARNING, View
 from flota.manager.problems.rules.notifiers import failing_notifiers
-from flota.specs.notifications import status_text
+from flota.specs.messages.notifications import status_text
 from flota.v1.notifications_pb2 import Notice, Notifier
 
 # Apprise's fluxer:// has Discord's protocol and limit, and takes a host.

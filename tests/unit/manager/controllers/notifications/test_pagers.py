@@ -15,9 +15,9 @@ from requests.adapters import HTTPAdapter
 
 from flota.manager.controllers.notifications import delivery, sender
 from flota.manager.controllers.notifications.outbox import HEARTBEAT_MESSAGE, Message, messages_for_test
-from flota.manager.operations.notifiers import check_request
+from flota.manager.operations.swarm.notifiers import check_request
 from flota.rpc.errors import InvalidArgument
-from flota.specs.notifications import PAGERS
+from flota.specs.messages.notifications import PAGERS
 from flota.v1.notifications_pb2 import Notifier
 
 KEY, TOKEN = "flota-0123", "0123456789abcdef0123456789abcdef"

@@ -4,19 +4,19 @@ from dataclasses import replace
 
 import pytest
 
-from flota.manager.availability import is_flapping
 from flota.manager.controllers.reboots import steps
 from flota.manager.controllers.reboots.steps import Action, Situation
 from flota.manager.dispatcher.node_writer import StatusChange, _move
 from flota.manager.findings.reboots import checks
 from flota.manager.findings.reboots.checks import Facts
 from flota.manager.raft.interface import MemberStatus
+from flota.manager.reports.availability import is_flapping
 from flota.manager.store import Store
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.contract import methods
 from flota.rpc.errors import PermissionDenied
-from flota.specs.reboots import phase_word
+from flota.specs.nodes.reboots import phase_word
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Node
 from flota.v1.reboots_pb2 import MaintenancePlan, NodeReboot

@@ -17,7 +17,7 @@ from flota.manager.volumes.backups.restore_tests import RestoreTests
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.simulation.virtual_time import VirtualClock, run
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.backup_syntax import parse_backup
 from flota.v1.auth_pb2 import Caller as Kind

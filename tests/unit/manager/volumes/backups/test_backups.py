@@ -8,13 +8,13 @@ import pytest
 from flota.base.background import cancel
 from flota.integrations.restic.upkeep import CHECK_FAILED
 from flota.manager.homes.placement.homes import bindings
-from flota.manager.operations.backup_targets import find_target
+from flota.manager.operations.swarm.backup_targets import find_target
 from flota.manager.volumes.backups import loop, statuses
 from flota.manager.volumes.backups.finder import Finder
 from flota.manager.volumes.backups.series import planned
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.access.ownership import SHARED, STACK
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.backup_status import state
 from flota.specs.volumes.backup_syntax import parse_backup

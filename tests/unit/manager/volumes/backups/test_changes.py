@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.problems.model import CRITICAL, WARNING
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.volumes.backup_syntax import parse_backup

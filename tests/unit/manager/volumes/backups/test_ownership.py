@@ -1,7 +1,7 @@
 """Which backups of a volume's name the operators of a stack may read."""
 
 from flota.manager.volumes.backups.ownership import check_readers
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.backups_pb2 import BackupSnapshot
 from tests.unit.manager.volumes.objects import NFS, cases, cluster, node, refusal, says, service, store_with, volume
 

@@ -18,7 +18,7 @@ from flota.manager.volumes.backups.search import BackupLookup, BackupSearches
 from flota.manager.volumes.backups.series import Series, planned
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
     BackupLocation,

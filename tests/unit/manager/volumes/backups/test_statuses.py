@@ -8,7 +8,7 @@ from flota.integrations.restic.upkeep import CHECK_FAILED
 from flota.manager.volumes.backups import statuses, swarm_history
 from flota.manager.volumes.backups.series import Series, on_request, planned, running_task, same_set
 from flota.manager.volumes.backups.state_digest import StateDigest
-from flota.model.volumes.volume_labels import ANONYMOUS
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import RestoreTest, Task
 from flota.v1.specs_pb2 import BackupPlan

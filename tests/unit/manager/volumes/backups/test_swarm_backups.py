@@ -11,7 +11,7 @@ from flota.base import linux_calls
 from flota.integrations.restic import program
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.snapshots import choose
-from flota.manager.operations.backup_targets import repository_of
+from flota.manager.operations.swarm.backup_targets import repository_of
 from flota.manager.volumes.backups import images
 from flota.manager.volumes.backups.jobs import BackupJobs, Cause
 from flota.manager.volumes.backups.series import on_request

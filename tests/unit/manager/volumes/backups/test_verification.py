@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from flota.cli.recovery.catalog import Catalog, Found
-from flota.cli.recovery.evidence import failed_tests
-from flota.cli.recovery.inventory import State
+from flota.admin.recovery.catalog import Catalog, Found
+from flota.admin.recovery.evidence import failed_tests
+from flota.admin.recovery.inventory import State
 from flota.manager.volumes.backups import verification
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.ownership import STACK
+from flota.specs.access.ownership import STACK
 from flota.v1.backups_pb2 import (
     BackupLocation,
     BackUpResponse,

@@ -3,7 +3,7 @@
 import asyncio
 
 from flota.manager.volumes.copies.duplicates import Duplicates
-from flota.model.volumes.volume_moves import MOVE_SERIALS
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 from tests.simulation.scenes import on_virtual_time

@@ -4,7 +4,7 @@ import copy
 
 import pytest
 
-from flota.manager.clock import timestamp
+from flota.manager.clocks.clock import timestamp
 from flota.manager.volumes.copies import plan, promotion
 from flota.rpc.errors import FailedPrecondition
 from tests.unit.manager.volumes.swarm import DOWN, NOW, READY, Volumes

@@ -13,9 +13,9 @@ from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.service import VolumeCopies
 from flota.manager.volumes.copies.sync_cycles import Rounds
-from flota.model.error_reasons import Reason
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.volume_copies_pb2 import ListHomesRequest, PromoteVolumeRequest
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, ReceiveVolumeMessage, ReceiveVolumeRequest

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from flota.base.background import cancel
-from flota.manager.clock import SystemClock
+from flota.manager.clocks.clock import SystemClock
 from flota.manager.orchestrator.reaper import may_go
 from flota.manager.volumes.leases import WriterLeases
 from flota.manager.volumes.leases.extensions import LeaseExtensions

@@ -13,10 +13,10 @@ from flota.manager.volumes.handover.groups import group_of
 from flota.manager.volumes.moves.loop import Moves
 from flota.manager.volumes.moves.nodes import CalledTransferNodes
 from flota.manager.volumes.moves.service import VolumeMoves
-from flota.model.error_reasons import Reason
-from flota.model.volumes.volume_moves import MOVE_SERIALS
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, Unavailable, error_of
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.volume_transfers_pb2 import (

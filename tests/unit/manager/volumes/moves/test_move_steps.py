@@ -5,7 +5,7 @@ from random import Random
 
 from flota.manager.volumes.handover.groups import group_of, groups_on
 from flota.manager.volumes.moves import decide, writes
-from flota.model.volumes.volume_moves import MOVE_SERIALS
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.objects_pb2 import Task, VolumeMove
 from tests.unit.manager.volumes.objects import (
     ARRIVED,

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 
 from flota.manager.dispatcher.networks.peers import services_of
-from flota.model.networks.listening_ports import without_ranges
 from flota.overlay.kernel.sock_diag import ipv4_listeners, udp_sockets
 from flota.overlay.probing.data_path.loss import TRAIN_SIZE, Burst, LossHistory, PathHistory, PathResult
 from flota.overlay.probing.data_path.prober import DataPathProber
 from flota.overlay.probing.data_path.sampling import MAX_EXTRA_NETWORKS, MAX_NETWORKS, MAX_NODES, Sampler
+from flota.specs.networks.listening_ports import without_ranges
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ContainerSpec

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from flota.worker.images.credentials import Credentials
+from flota.worker.images.distribution.credentials import Credentials
 from flota.worker.images.errors import PullRefused
 from flota.worker.images.registry.authorization import Authorization
 from flota.worker.images.registry.challenges import Challenge

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.model.image_references import ImageReference
+from flota.specs.images.image_references import ImageReference
 from flota.worker.images.errors import PullRefused, RegistryUnavailable
 from flota.worker.images.registry.configuration import Configuration, is_insecure
 

@@ -14,7 +14,7 @@ from flota.specs.volumes.free_space import Size
 from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import Driver
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.volumes import space
 from flota.worker.volumes.backups import disk_reserve, external, restored
 from flota.worker.volumes.backups.calls import BackupServicer

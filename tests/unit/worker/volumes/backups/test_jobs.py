@@ -11,14 +11,15 @@ import pytest
 
 from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
-from flota.manager.clock import SystemClock
+from flota.manager.clocks.clock import SystemClock
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.v1 import types_pb2
 from flota.v1.backups_pb2 import ForgetSnapshotsRequest, SaveVolumeRequest
 from flota.v1.objects_pb2 import VolumeRestore
 from flota.v1.types_pb2 import Driver, Mount
-from flota.worker.runtime import mounts, processes
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution import processes
+from flota.worker.runtime.execution.processes import Completed
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import driver_mounts, failure_marks, histories
 from flota.worker.volumes.backups import external, restored
 from flota.worker.volumes.store import Volume

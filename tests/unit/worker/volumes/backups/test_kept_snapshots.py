@@ -18,7 +18,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.specs.volumes.free_space import Size
 from flota.v1.backups_pb2 import BackupRepository, SaveVolumeRequest
 from flota.worker.disk.guard import DiskGuard, Space
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import idle_snapshots, space
 from flota.worker.volumes.backups import kept_snapshots
 from flota.worker.volumes.backups.calls import BackupServicer

@@ -2,9 +2,9 @@
 
 import shutil
 
-from flota.model.volumes.volume_labels import ANONYMOUS
+from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.backups_pb2 import BackupRepository, RestoreSnapshotRequest
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.execution.processes import Completed
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.store import Volume, Volumes
 

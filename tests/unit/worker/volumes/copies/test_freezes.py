@@ -21,7 +21,7 @@ import pytest
 from flota.rpc.errors import Unavailable
 from flota.specs.volumes.free_space import Size
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime import mounts
+from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import space
 from flota.worker.volumes.copies import freeze, open_files, snapshot_program, snapshots
 from flota.worker.volumes.store import Volumes

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from flota.model.volumes.volume_moves import MOVE_SERIALS
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.worker.volumes.transfer import fallback, incoming, journal
 
 

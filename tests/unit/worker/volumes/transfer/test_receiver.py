@@ -13,9 +13,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.model.error_reasons import Reason
-from flota.model.volumes.volume_moves import MOVE_SERIALS
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.volumes.free_space import Size
+from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.worker.volumes import space
 from flota.worker.volumes.transfer import connection, frames, helper, journal, receiver, sender
 from flota.worker.volumes.transfer.differ import Differ, scan

@@ -1,0 +1,75 @@
+"""Finds the bind mounts whose files on another node are newer than those that Docker would start on.
+
+The same path may be shared storage, so only a file that differs counts.
+"""
+
+import asyncio
+import io
+import os
+import tarfile
+from contextlib import suppress
+from pathlib import Path
+
+import grpc
+
+from flota.admin.take_over.hand_back.facts import Facts, RemoteBind
+from flota.specs.volumes.writers import data_binds
+from flota.terminal.failures import CommandFailed
+from flota.terminal.session import Session
+from flota.terminal.streams.copying import archive_head
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Mount, TaskState
+
+# A bind mount may be a whole disk of media files, so only the start of its archive is compared.
+_COMPARED_BYTES = 64 << 20
+_READ_SECONDS = 10.0
+
+
+async def find_remote_binds(session: Session, facts: Facts) -> list[RemoteBind]:
+    """Compare each path that the stack writes only on other nodes."""
+    running = [task for task in facts.tasks if task.status.state == TaskState.TASK_STATE_RUNNING]
+    writers = [(task, mount) for task in running for mount in data_binds(task.spec.container.mounts)]
+    local = {mount.source for task, mount in writers if task.node_id == facts.node_id}
+    remote = {mount.source: (task, mount) for task, mount in writers if mount.source not in local}
+    nodes = {node.id: node for node in facts.nodes}
+    found = []
+    for path, (task, mount) in remote.items():
+        if "{{" in path or task.node_id not in nodes:
+            continue
+        # On shared storage, a program may have removed a file since the first reading.
+        first = await _newer_files(session, task, mount)
+        if lasting := first and first & await _newer_files(session, task, mount):
+            found.append(RemoteBind(path, nodes[task.node_id], min(lasting)))
+    return found
+
+
+async def _newer_files(session: Session, task: Task, mount: Mount) -> set[str]:
+    with suppress(grpc.aio.AioRpcError, CommandFailed):
+        archive = await archive_head(session, task.id, mount.target, _COMPARED_BYTES, _READ_SECONDS)
+        nested = [Path(other.target) for other in task.spec.container.mounts if other.target != mount.target]
+        hidden = [target.relative_to(mount.target) for target in nested if target.is_relative_to(mount.target)]
+        return await asyncio.to_thread(newer_files, archive, Path(mount.source), hidden)
+    return set()
+
+
+def newer_files(archive: bytes, directory: Path, hidden: list[Path]) -> set[str]:
+    """Return the files that the archive of a path has in a newer version, except below the `hidden` ones. Blocks."""
+    found = set()
+    # The archive may end anywhere.
+    with suppress(tarfile.ReadError), tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as members:
+        for member in members:
+            name = Path(*Path(member.name).parts[1:])
+            if member.isfile() and not any(map(name.is_relative_to, hidden)) and _is_newer(member, directory / name):
+                found.add(str(directory / name))
+    return found
+
+
+def _is_newer(member: tarfile.TarInfo, file: Path) -> bool:
+    try:
+        # Opening a file makes an NFS client refresh its attributes.
+        with open(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb", 0) as opened:
+            status = os.fstat(opened.fileno())
+    except OSError:
+        return True
+    # Archives may have whole seconds.
+    return (int(member.mtime), member.size) > (int(status.st_mtime), status.st_size)

@@ -1,0 +1,1 @@
+"""How a session reaches a swarm: addresses, contexts, credentials, SSH and the interceptors of calls."""

@@ -1,0 +1,1 @@
+"""The routes of services: their labels, hosts and certificates."""

@@ -1,0 +1,1 @@
+"""Texts that the command line and the dashboard both show. Pure."""

@@ -1,0 +1,1 @@
+"""How users get their certificates and their access."""

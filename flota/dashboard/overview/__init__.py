@@ -1,0 +1,1 @@
+"""The overview, the search and the history."""

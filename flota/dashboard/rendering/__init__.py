@@ -1,0 +1,1 @@
+"""What all pages share: templates, forms, questions, lists, charts and problems."""

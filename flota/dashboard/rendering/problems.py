@@ -1,0 +1,111 @@
+"""The leader's problems as pages list them: each once, below its cause, with its remedies."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from aiohttp import web
+
+from flota.dashboard.rendering.page_output import for_user
+from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, segment
+from flota.dashboard.rendering.remedies import Remedy, remedies
+from flota.dashboard.state.tones import tone_of
+from flota.specs.messages.problems import by_cause, critical_first, is_advice, is_expected, may_see, severity_word
+from flota.specs.messages.wording import brief
+from flota.v1.problems_pb2 import Problem
+
+_MAX_CAUSES = 30
+_MAX_CONSEQUENCES = 10
+# The page for each kind of object that has no page of its own.
+_LIST_PAGES = {
+    "backup": "/resources/backups",
+    "volume": "/resources/volumes",
+    "secret": "/resources/secrets",
+    "user": "/users",
+    "notifier": "/notifications",
+}
+
+
+class ProblemRow(NamedTuple):
+    """One problem. `link` is the page of its object, or empty."""
+
+    problem: Problem
+    text: str
+    link: str
+    tone: str
+    severity: str
+    remedies: list[Remedy]
+    consequences: list[ProblemRow]
+
+
+class ProblemList(NamedTuple):
+    """The problems of one page. `omitted` counts those beyond the page's limits."""
+
+    rows: list[ProblemRow]
+    advice: list[ProblemRow]
+    omitted: int
+
+
+def visible_problems(request: web.Request) -> list[Problem]:
+    """Return the problems that the user may see, the most urgent first."""
+    visitor = browser_session_of(request)
+    problems = [one for one in request.app[CLUSTER].problems if may_see(one, visitor.name, visitor.rights.admin)]
+    # Pages shorten these texts, and may drop the words that mark the output.
+    return list(for_user("", {"problems": problems}, visitor.rights)["problems"])
+
+
+def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown_errors: str = "") -> ProblemList:
+    """List the matching problems, with their causes and consequences, but without repeating `shown_errors`."""
+
+    def row(problem: Problem, *consequences: Problem) -> ProblemRow:
+        return ProblemRow(
+            problem,
+            _without_reason(brief(problem.text), brief(shown_errors)),
+            link_of(problem),
+            tone_of([problem], "off"),
+            "waiting" if is_expected(problem) else severity_word(problem),
+            remedies(problem, request.app[CLUSTER], browser_session_of(request).rights),
+            [row(consequence) for consequence in consequences],
+        )
+
+    groups = []
+    for cause, *consequences in by_cause(visible_problems(request)):
+        if matches(cause):
+            groups.append([cause, *critical_first(consequences)])
+        elif matching := list(filter(matches, consequences)):
+            groups.append([cause, *critical_first(matching)])
+    groups.sort(key=lambda group: tone_of(group, "") != "bad")
+    shown = [group[: 1 + _MAX_CONSEQUENCES] for group in groups[:_MAX_CAUSES]]
+    return ProblemList(
+        rows=[row(*group) for group in shown if not is_advice(group[0])],
+        advice=[row(*group) for group in shown if is_advice(group[0])],
+        omitted=sum(map(len, groups)) - sum(map(len, shown)),
+    )
+
+
+def _without_reason(text: str, shown_errors: str) -> str:
+    """Shorten "what happened: reason" if the page shows the reason elsewhere."""
+    summary, _, reason = text.partition(": ")
+    reason, separator, rest = reason.partition("; ")
+    return summary + separator + rest if reason.removesuffix("…") in shown_errors else text
+
+
+def problems_of(request: web.Request, kind: str, name: str | None = None) -> ProblemList:
+    """List the problems of one object, or of all objects of a kind."""
+    return problem_list(
+        request, lambda problem: kind in (problem.kind, kind_of(problem)) and name in (None, problem.name)
+    )
+
+
+def kind_of(problem: Problem) -> str:
+    """Return the kind of object that a problem concerns."""
+    if problem.topic == "backup" and problem.kind != "service":
+        return "backup"
+    return problem.kind
+
+
+def link_of(problem: Problem) -> str:
+    """Return the page of the problem's object, which lists the problem too."""
+    kind = kind_of(problem)
+    if kind in ("service", "node", "stack") and not problem.name.startswith("("):
+        return f"/{kind}s/{segment(problem.name)}"
+    return _LIST_PAGES.get(kind, "")

@@ -1,0 +1,1 @@
+"""The pages of secrets, configs and networks."""

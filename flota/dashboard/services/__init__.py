@@ -1,0 +1,1 @@
+"""The pages of services and tasks, with their logs and terminals."""

@@ -1,0 +1,1 @@
+"""The pages of stacks, and the editor of their files."""

@@ -1,0 +1,1 @@
+"""The pages of users, logins and the audit log."""

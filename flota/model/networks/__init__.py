@@ -1,1 +1,0 @@
-"""Addresses, ports and the options of networks, on which managers and nodes must agree."""

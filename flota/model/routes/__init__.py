@@ -1,1 +1,0 @@
-"""The routes of the reverse proxy, on which managers, nodes and clients must agree."""

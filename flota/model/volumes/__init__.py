@@ -1,1 +1,0 @@
-"""The labels, use and moves of volumes, on which managers, nodes and clients must agree."""

@@ -1,0 +1,1 @@
+"""Who owns an object, and who may use or read it. Pure."""

@@ -1,0 +1,1 @@
+"""References, platforms and owners of images, and logins to registries. Pure."""

@@ -1,0 +1,1 @@
+"""Texts for people: errors, problems and their remedies. Pure."""

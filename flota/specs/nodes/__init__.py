@@ -1,0 +1,1 @@
+"""The names, availability and memory of nodes. Pure."""

@@ -1,0 +1,110 @@
+"""Removes or corrects the values that Docker Swarm accepts although they cannot take effect as written.
+
+This applies to input that was written for Docker: Compose files, and requests to Docker's API.
+"""
+
+import ipaddress
+import posixpath
+import stat
+from collections.abc import Callable, Iterator, Mapping, MutableSequence
+from contextlib import suppress
+
+from flota.specs.errors import did_you_mean
+from flota.specs.findings import Finding
+from flota.specs.limits import MAX_SIGNAL
+from flota.specs.networks.network_options import ENCRYPTED_OPTION, FALSE, MTU_OPTION, TRUE
+from flota.specs.rules.names import is_address
+from flota.specs.services.replicas import max_replicas
+from flota.specs.services.secret_variables import SECRETS_DIRECTORY
+from flota.v1.specs_pb2 import ContainerSpec, NetworkSpec, ServiceSpec
+from flota.v1.types_pb2 import FileTarget
+
+
+def _removed[T](items: MutableSequence[T], is_ineffective: Callable[[T], bool]) -> list[T]:
+    indices = [index for index, item in enumerate(items) if is_ineffective(item)]
+    return [items.pop(index) for index in reversed(indices)][::-1]
+
+
+def _overridden[T](items: MutableSequence[T], key: Callable[[T], str]) -> list[T]:
+    """Remove and return the items that have the key of a later one."""
+    last = {key(item): index for index, item in enumerate(items)}
+    return [items.pop(index) for index in reversed(range(len(items))) if last[key(items[index])] != index]
+
+
+def _ignored(key: str, what: str, reason: str) -> Finding:
+    return Finding(f"{what} is ignored, because {reason}", key=key)
+
+
+def clean_service(spec: ServiceSpec) -> list[Finding]:
+    """Change the spec in place. Return a warning, with its Compose key, for each value that is dropped."""
+    findings = list(_clean_container(spec.task.container))
+    for labels in (spec.annotations.labels, spec.task.container.labels):
+        if labels.get("") == "":
+            del labels[""]
+    for port in _removed(spec.endpoint.ports, lambda port: not port.target_port):
+        findings.append(_ignored("ports", f"port {port.published_port}", "it has no target"))
+    has_one_task = spec.HasField("replicated") and max_replicas(spec) <= 1
+    for attachment in spec.task.networks:
+        _removed(attachment.aliases, lambda alias: not alias)
+        for address in _removed(attachment.addresses, lambda _: not has_one_task):
+            findings.append(_ignored("networks", address, "only a service with a single replica has a fixed address"))
+    return findings
+
+
+def _clean_container(container: ContainerSpec) -> Iterator[Finding]:
+    for server in _removed(container.dns.nameservers, lambda server: not is_address(server)):
+        if not container.dns.ByteSize():
+            container.ClearField("dns")
+        yield _ignored("dns", f"DNS server {server!r}", "it is no IP address")
+    for line in _removed(container.hosts, lambda line: len(line.split()) < 2):
+        yield _ignored("extra_hosts", f"host {line.strip()!r}", "it needs both an address and a name")
+    if container.stop_signal.isdecimal() and float(container.stop_signal) > MAX_SIGNAL:
+        yield _ignored("stop_signal", f"stop signal {container.stop_signal}", f"the last signal is {MAX_SIGNAL}")
+        container.stop_signal = ""
+    for ulimit in container.ulimits:
+        # Docker casts limits to unsigned numbers, so every negative one is beyond reach.
+        ulimit.name, ulimit.soft, ulimit.hard = ulimit.name.lower(), max(ulimit.soft, -1), max(ulimit.hard, -1)
+    for ulimit in _overridden(container.ulimits, lambda ulimit: ulimit.name):
+        yield _ignored("ulimits", f"ulimit {ulimit.name}={ulimit.soft}:{ulimit.hard}", "a later one has the same name")
+    for device in _overridden(container.devices, lambda device: device.target or device.source):
+        yield _ignored("devices", f"device {device.source}", "a later one has the same target")
+    for secret in container.secrets:
+        _clean_file(secret.file, SECRETS_DIRECTORY)
+    for config in container.configs:
+        _clean_file(config.file, "/")
+
+
+def _clean_file(file: FileTarget, directory: str) -> None:
+    if file.name.endswith("/") or ".." in file.name.split("/"):
+        file.name = posixpath.normpath(posixpath.join(directory, file.name))
+    if file.mode != stat.S_IMODE(file.mode):
+        file.mode &= 0o777
+
+
+def mistyped_encryption(options: Mapping[str, str]) -> list[str]:
+    """Return the options of an overlay network that resemble `encrypted`, if it does not have that option itself."""
+    if ENCRYPTED_OPTION in options:
+        return []
+    switched_on = (option for option, value in options.items() if value.lower() not in FALSE)
+    return sorted(one for one in switched_on if did_you_mean(one.rpartition(".")[2].lower(), [ENCRYPTED_OPTION]))
+
+
+def clean_overlay(spec: NetworkSpec) -> list[Finding]:
+    """Like `clean_service`, for an overlay network."""
+    findings = []
+    options, known = spec.driver.options, (ENCRYPTED_OPTION, MTU_OPTION)
+    for option, value in sorted(options.items()):
+        if option not in known or (option, value) == (MTU_OPTION, "0"):
+            del options[option]
+            hint = "" if option in known else did_you_mean(option, known)
+            findings.append(Finding(f"{option}={value} is ignored{hint}", key="driver_opts"))
+        elif option == ENCRYPTED_OPTION and value.lower() not in (*TRUE, *FALSE):
+            options[option] = ""
+    for config in _removed(spec.ipam, lambda config: ":" in config.subnet and not spec.ipv6_enabled):
+        findings.append(_ignored("ipam", config.subnet, "IPv6 is not enabled (enable_ipv6: true, or --ipv6)"))
+    for config in spec.ipam:
+        with suppress(ValueError):
+            written = ipaddress.ip_interface(config.subnet)
+            if written.ip != written.network.network_address:
+                config.subnet = str(written.network)
+    return findings

@@ -1,0 +1,1 @@
+"""The names, revisions and releases of stacks. Pure."""

@@ -1,0 +1,1 @@
+"""Shows the progress of work that a command waits for."""

@@ -1,0 +1,1 @@
+"""Prints the plan and the progress of a deploy, and ships a project's files."""

@@ -1,0 +1,1 @@
+"""Connects the user's terminal and files to a task, for `exec` and `cp`."""

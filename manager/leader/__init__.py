@@ -1,0 +1,1 @@
+"""Runs the leader's loops while this manager leads, and shields them from wrong clocks."""

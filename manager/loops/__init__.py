@@ -1,0 +1,1 @@
+"""The machinery of the leader's loops: base classes, timers, and the record of loops that fail."""

@@ -1,0 +1,1 @@
+"""The rules that admit or refuse a change of a service."""

@@ -1,0 +1,148 @@
+"""Refuses an update, and limits a rollback, that would lose the files in a VOLUME of a single replica's image."""
+
+from flota.manager.homes.placement import image_volumes
+from flota.manager.operations.updates.gate_status import is_new_version
+from flota.manager.store import ReadTables, Transaction
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.findings import Finding
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.service_tasks import is_another, is_job
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.image_volumes import (
+    is_disposable,
+    may_receive,
+    mount_at,
+    nearest_mount,
+    remedies,
+    target_of,
+)
+from flota.specs.volumes.kept_files import NAMED
+from flota.specs.volumes.writers import is_written_storage, starts_first
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount
+
+_SECOND_REPLICA = "a second replica would lack; mount a volume before you scale it"
+
+
+class FilesAtRisk(FailedPrecondition):
+    """The update would lose the files in a VOLUME."""
+
+
+def check_files_kept(tx: Transaction, stored: Service, spec: ServiceSpec) -> None:
+    """Raises FilesAtRisk. The node checks again, for a tag that has moved and for a first write that is under way."""
+    if (holder := image_volumes.holder_of(stored, tx)) is None:
+        return
+    for path in image_volumes.paths_at_risk(holder, spec.task):
+        if change := _harmful_change(tx, stored.spec, spec, holder, path):
+            raise _refusal(spec, path, change)
+    if is_another(stored.spec.task, spec.task):
+        _check_still_mounted(holder, spec)
+
+
+def _has_several_replicas(spec: ServiceSpec) -> bool:
+    return not has_one_replica(spec) and not is_job(Service(spec=spec))
+
+
+def check_may_scale(tables: ReadTables, stored: Service, spec: ServiceSpec) -> None:
+    """Raise FilesAtRisk if `spec` adds a replica to a service that has files in a VOLUME."""
+    if _has_several_replicas(spec):
+        for path in image_volumes.paths_at_risk(image_volumes.holder_of(stored, tables), spec.task):
+            raise _refusal(spec, path, _SECOND_REPLICA)
+
+
+def keep_one_replica(tables: ReadTables, stored: Service, target: ServiceSpec) -> list[Finding]:
+    """Give the target of a rollback one replica if more would lose files. Return a warning in that case."""
+    try:
+        check_may_scale(tables, stored, target)
+    except FilesAtRisk as error:
+        target.ClearField("autoscale")
+        target.replicated.replicas = 1
+        return [Finding(f"the rollback keeps one replica, because {error}")]
+    return []
+
+
+def _check_still_mounted(holder: Task, spec: ServiceSpec) -> None:
+    """Raise FilesAtRisk if the spec lacks the mount of a named volume that has received the files of a VOLUME."""
+    mounts = spec.task.container.mounts
+    for path, directory in sorted(holder.status.container.kept_volumes.items()):
+        mount = mount_at(path, holder.spec.container.mounts) if directory.startswith(NAMED) else None
+        if mount is not None and mount_at(path, mounts) is None and not is_disposable(path, mounts):
+            raise FilesAtRisk(
+                f"service {spec.annotations.name} would start without the files of its image's VOLUME {path}, which "
+                f"are in volume {mount.source}: to keep them, leave it mounted (volumes: [NAME:{path}], and at the top "
+                f"of the file volumes: {{NAME: {{name: {mount.source}}}}}); "
+                f"if they are disposable, mount an unnamed volume or a tmpfs (volumes: [{path}])"
+            )
+
+
+def _refusal(spec: ServiceSpec, path: str, change: str) -> FilesAtRisk:
+    name = spec.annotations.name
+    return FilesAtRisk(f"service {name} has files in its image's VOLUME {path}, which {change}: {remedies(path)}")
+
+
+def _gains_storage(old: ServiceSpec, new: ServiceSpec, path: str) -> bool:
+    """Whether the change adds a writable mount that outlasts the task, at the path or above it."""
+    before, after = (nearest_mount(path, spec.task.container.mounts) for spec in (old, new))
+    return after is not None and is_written_storage(after) and (before is None or target_of(before) != target_of(after))
+
+
+def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder: Task, path: str) -> str:
+    if _has_several_replicas(new):
+        return _SECOND_REPLICA
+    if not is_another(old.task, new.task) or not is_another(holder.spec, new.task):
+        return ""
+    if (mount := mount_at(path, new.task.container.mounts)) is not None:
+        return "" if _receives(tx, mount, holder, path) else f"the mount of {mount.source or path} would hide"
+    if is_job(Service(spec=new)):
+        return "a job does not take over"
+    if all(_is_other_image(task.container.image, new.task.container.image) for task in (old.task, holder.spec)):
+        return "a new image does not take over"
+    if _gains_storage(old, new, path):
+        return f"a mount above it does not receive; its target must be exactly {path}"
+    if new.canary.steps and is_new_version(old, new):
+        return "a canary would lack; update it without a canary"
+    return "a start-first update cannot take over" if starts_first(new, new.update) else ""
+
+
+def _is_other_image(old: str, new: str) -> bool:
+    """Whether the references are known to differ. Only the node knows what a tag without a digest stands for."""
+    (old_name, _, old_digest), (new_name, _, new_digest) = old.partition("@"), new.partition("@")
+    return old_digest != new_digest if old_digest and new_digest else old_name != new_name
+
+
+def _receives(tx: Transaction, mount: Mount, holder: Task, path: str) -> bool:
+    """Whether the mount is a named volume that has the files already, or is known to have no others."""
+    if not may_receive(mount):
+        return False
+    name = expand(mount.source, holder, tx.nodes.get(holder.node_id))
+    if holder.status.container.kept_volumes.get(path) == NAMED + name:
+        return True
+    if any(home.node_id != holder.node_id for home in tx.volume_homes.by("name", name)):
+        return False
+    reports = (volume for node in tx.nodes.by("volume", name) for volume in node.description.volumes)
+    return all(volume.is_empty or volume.options for volume in reports if volume.name == name)
+
+
+def paths_with_own_files(tables: ReadTables, service: Service) -> list[str]:
+    """Return the VOLUMEs whose files the service's removal deletes."""
+    holder = image_volumes.holder_of(service, tables)
+    directories = (holder or Task()).status.container.kept_volumes
+    paths = image_volumes.paths_at_risk(holder, service.spec.task)
+    return [path for path in paths if not directories.get(path, "").startswith(NAMED)]
+
+
+def kept_by_rollback(tables: ReadTables, service: Service) -> list[Finding]:
+    """Return a warning if a stack's rollback must not remove the service, because that would delete files."""
+    name, paths = service.spec.annotations.name, paths_with_own_files(tables, service)
+    text = f"the rollback keeps service {name}, because it has files in its image's VOLUME {', '.join(paths)}"
+    return [Finding(text, remedy=f"to delete them: flota service rm {shell_words(name)}")] if paths else []
+
+
+def check_may_prune(tables: ReadTables, service: Service) -> None:
+    """Raise FilesAtRisk if the service's removal would delete files in a VOLUME."""
+    for path in paths_with_own_files(tables, service):
+        command = f"flota service rm {shell_words(service.spec.annotations.name)}"
+        change = f"--prune would delete; remove it with `{command}`, or first deploy it with a mount"
+        raise _refusal(service.spec, path, change)

@@ -1,0 +1,1 @@
+"""Changes of networks, address pools and tunnels, inside a transaction."""

@@ -1,0 +1,1 @@
+"""Changes of secrets and configs, inside a transaction."""

@@ -1,0 +1,1 @@
+"""Changes of services and of their history, inside a transaction."""

@@ -1,0 +1,1 @@
+"""Changes of the swarm's other objects and settings, inside a transaction."""

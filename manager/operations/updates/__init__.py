@@ -1,0 +1,1 @@
+"""The state transitions of a service's update, gate and autoscaler."""

@@ -1,0 +1,1 @@
+"""What the nodes' reports mean for decisions about tasks. Pure."""

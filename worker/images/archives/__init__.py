@@ -1,0 +1,1 @@
+"""Images as files: reads and writes archives, and imports root file systems."""

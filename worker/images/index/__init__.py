@@ -1,0 +1,1 @@
+"""The index of the stored images, and lookups in it."""

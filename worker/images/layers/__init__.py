@@ -1,0 +1,1 @@
+"""Layers: receives their tars, unpacks them, and recreates the tars from the directories."""

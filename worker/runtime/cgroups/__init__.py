@@ -1,0 +1,1 @@
+"""Control groups: creates, limits, freezes and measures them, on cgroup v1 and v2."""

@@ -1,0 +1,1 @@
+"""Generates config.json, the OCI runtime's description of a container."""

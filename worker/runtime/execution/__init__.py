@@ -1,0 +1,1 @@
+"""Starts and ends a container's processes, through crun and conmon."""

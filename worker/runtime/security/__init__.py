@@ -1,0 +1,1 @@
+"""What confines a container: its user, capabilities, seccomp filter and AppArmor profile."""

@@ -1,0 +1,50 @@
+"""Finds the files that a command has left in an anonymous volume, which replaces a volume that it lacks. Blocks."""
+
+import json
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from flota.base.files import path_checks
+from flota.worker.runtime.configuration import mount_config
+from flota.worker.runtime.execution.monitor import Record
+from flota.worker.runtime.filesystem import rootfs_paths
+from flota.worker.runtime.filesystem.rootfs import ContainerPaths
+
+
+def has_left_files(paths: ContainerPaths, number: int, target: str) -> bool:
+    """Whether the mount with this index, or a VOLUME below it, has a file that the image lacks. Raises OSError."""
+    volumes, created_at = paths.state / "volumes", Record.written_at(paths.bundle)
+    target = mount_config.target(target)
+    directories = {target: volumes / str(number) / "_data"}
+    for mount in json.loads(paths.config.read_text())["mounts"]:
+        source = Path(mount.get("source", ""))
+        if source.is_relative_to(volumes) and mount["destination"].startswith(f"{target}/"):
+            directories[mount["destination"]] = source
+    for path, data in directories.items():
+        content = rootfs_paths.resolve(paths.rootfs, path)
+        if any(_is_written(file.lstat(), content / file.relative_to(data), created_at) for file in _files(data)):
+            return True
+    return False
+
+
+def _files(data: Path) -> Iterator[Path]:
+    for folder, subfolders, names in path_checks.walk(data):
+        subfolders[:] = [name for name in subfolders if name != "__pycache__"]
+        yield from (Path(folder, name) for name in names)
+
+
+def _is_written(file: os.stat_result, in_image: Path, created_at: int) -> bool:
+    if not (stat.S_ISREG(file.st_mode) or stat.S_ISLNK(file.st_mode)):
+        return False
+    try:
+        original = in_image.lstat()
+    except FileNotFoundError, NotADirectoryError:
+        # A mount point is an empty file that is older than the container.
+        return file.st_size > 0 or file.st_ctime_ns > created_at
+    # Entrypoints often change the owner of the image's files, which writes no data.
+    return file.st_ctime_ns > created_at and (file.st_size, file.st_mtime_ns) != (
+        original.st_size,
+        original.st_mtime_ns,
+    )
