@@ -31,9 +31,8 @@ from flota.specs.defaults import with_defaults
 from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StackRevision
-from flota.worker.runtime.execution.processes import Completed
 from tests.simulation.virtual_time import run
-from tests.unit.worker.node import RUNNING, Life, Node
+from tests.unit.worker.node import RUNNING, Completed, Life, Node
 
 CORPUS = Path(__file__).with_name("corpus")
 _LINES = [shlex.split(line) for line in (CORPUS / "commands.txt").read_text().splitlines() if not line.startswith("#")]

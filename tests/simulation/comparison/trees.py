@@ -15,8 +15,7 @@ from tests.simulation.comparison.subjects import Outcome, Subject
 
 _SIMULATION = Path(__file__).parents[1]
 _CACHE = disks.ROOT / "build/outcomes"
-# Up to 0.10.0, the modules of flota.model were in flota.v1.
-_IN_MODEL = re.compile(r"from flota\.model\.(?:\w+\.)?(?=\w+ import)")
+_IMPORTED_MODULE = re.compile(r"(?<=from )flota(?:\.\w+)+(?= import)")
 _SHARED_FILES = ("comparison/player.py", "seed_runs.py")
 
 type Outcomes = dict[str, Outcome | None]
@@ -72,9 +71,18 @@ def _install(release: str, files: Sequence[Path], directory: Path) -> tuple[Path
     for file in files:
         target = source / file.relative_to(disks.ROOT)
         target.parent.mkdir(exist_ok=True)
-        text = file.read_text()
-        target.write_text(text if (source / "flota/model").exists() else _IN_MODEL.sub("from flota.v1.", text))
+        target.write_text(_IMPORTED_MODULE.sub(lambda found: _name_in(source, found[0]), file.read_text()))
     return environment / "bin/python", source
+
+
+def _name_in(source: Path, module: str) -> str:
+    """Return a module's name in a release, which may have had its file in another folder."""
+    parts = module.split(".")
+    if source.joinpath(*parts).is_dir():
+        return module
+    files = (source / "flota").rglob(f"{parts[-1]}.py", recurse_symlinks=True)
+    candidates = sorted(file.relative_to(source).with_suffix("").parts for file in files)
+    return ".".join(max(candidates, key=lambda other: (len({*other} & {*parts}), -len(other)), default=parts))
 
 
 def _play(subject: Subject, histories: Sequence[str], python: Path, root: Path) -> Iterator[str]:
