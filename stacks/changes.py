@@ -1,15 +1,15 @@
 """Turns a plan into an ordered list of changes, each with its progress message. Pure.
 
-The leader executes them (manager/controllers/stacks/). For a large stack, the client does.
+The leader executes them (manager/controllers/stacks/).
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from flota.specs.access.ownership import FINGERPRINT
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.rollout.slots import GOALS, Goal
 from flota.specs.versions import full_name
-from flota.stacks.fingerprint import LABEL, fingerprint
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState, storable
 from flota.stacks.plan import DeployPlan, Step
 from flota.stacks.pruning import external_by_hand
@@ -109,11 +109,12 @@ def add_findings(changes: Iterable[StackChange], findings: Sequence[str]) -> Non
                 change.revision = packed
 
 
-def add_fingerprints(changes: Iterable[StackChange]) -> None:
-    """Label new secrets with a fingerprint, so that clients detect changed content without reading it. Slow."""
+def mark_secrets(changes: Iterable[StackChange]) -> None:
+    """Label new secrets as created by a deploy, so that a later one may prune them."""
     for change in changes:
         if change.action == CREATE and change.kind == "secret" and not change.secret.generate_length:
-            change.secret.annotations.labels[LABEL] = fingerprint(change.secret.data)
+            # Not empty: the command of 0.11.0 would take that for a hash that matches any content.
+            change.secret.annotations.labels[FINGERPRINT] = "none"
 
 
 def _write(action: StackChange.Action.ValueType, step: Step, message: str, counts_as: str) -> StackChange:

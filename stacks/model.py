@@ -16,10 +16,8 @@ if TYPE_CHECKING:
     from flota.stacks.project_files import Shipment
     from flota.stacks.translation.builds import Build
 
-# Limits for a stack that the leader deploys. The deploy's log must fit in one Raft entry (MAX_OBJECTS), and the stack
-# in one request (MAX_BYTES).
-MAX_OBJECTS = 2000
-MAX_BYTES = 15 << 20
+# More than a Compose project can declare (compose/limits.py).
+MAX_OBJECTS = 60_000
 # A Compose source above this size is not stored.
 MAX_SOURCE_BYTES = 256 << 10
 _MAX_WARNINGS, _MAX_WARNING = 50, 500
@@ -72,11 +70,6 @@ class Stack:
     def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:
         """The specs of all the stack's objects."""
         return [*self.services, *self.networks, *self.secrets, *self.configs]
-
-    @property
-    def is_too_large_for_leader(self) -> bool:
-        """Whether the stack exceeds the leader's limits, so that the client has to execute the deploy."""
-        return len(self.specs) > MAX_OBJECTS or sum(spec.ByteSize() for spec in self.specs) > MAX_BYTES
 
     def undeclared(self, kind: str) -> set[str]:
         """The names of the secrets, or of the configs, that the stack uses without giving their content."""

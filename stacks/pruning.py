@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from flota.specs.access.ownership import FINGERPRINT
 from flota.specs.versions import KINDS, OBJECT, File, full_name, name_of
-from flota.stacks.fingerprint import LABEL
 from flota.stacks.model import StackState
 from flota.stacks.records import unpack, used_versions
 from flota.stacks.translation.names import IMAGE
@@ -13,7 +13,7 @@ from flota.v1.stack_pb2 import StackRevision, StoredRevision
 
 # Labels that only a deploy sets, by object kind. The service label also identifies services from `docker stack deploy`,
 # which records no revision.
-_MARKS = {"service": (IMAGE,), "network": (), "secret": (LABEL, OBJECT, GENERATED), "config": (OBJECT,)}
+_MARKS = {"service": (IMAGE,), "network": (), "secret": (FINGERPRINT, OBJECT, GENERATED), "config": (OBJECT,)}
 
 
 def entry(kind: str, name: str) -> str:
@@ -56,7 +56,7 @@ def external_by_hand(existing: StackState, revisions: Iterable[StoredRevision]) 
             if name in used or (obj.is_adopted and (name in mounted or is_removed)) or (obj.supplier and is_removed):
                 external.add(name_of(obj))
             listings = (index for index, revision in past if entry(kind, name) in revision.objects)
-            is_marked = LABEL in obj.spec.annotations.labels or GENERATED in obj.spec.annotations.labels
+            is_marked = FINGERPRINT in obj.spec.annotations.labels or GENERATED in obj.spec.annotations.labels
             if is_marked or any(obj.meta.created_index <= index for index in listings):
                 by_deploy.add(name_of(obj))
         kept = (obj for obj in existing.files(kind).values() if name_of(obj) in external - by_deploy)

@@ -19,7 +19,6 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, PermissionDenied
 from flota.specs.findings import to_message
-from flota.stacks import lost_writers
 from flota.v1.control_pb2 import CheckChangesRequest, CheckChangesResponse
 
 
@@ -36,7 +35,7 @@ class Checking(ControlBase):
                     raise InvalidArgument("a change is of no kind that this manager knows: upgrade flota")
                 call = getattr(change, word)
                 try:
-                    await op.attempt(tx, partial(_try, op, word, call, bool(request.deployed_stack)))
+                    await op.attempt(tx, partial(_try, op, word, call))
                 except FlotaError as error:
                     if request.only_asks and isinstance(error, PermissionDenied):
                         return CheckChangesResponse(denied=str(error))
@@ -62,16 +61,8 @@ async def _check_data_kept(tx: Transaction, request: CheckChangesRequest, change
     # A rollback is never refused, and a service that replaces one of Docker's stays as it is.
     if any(one.update_service.rollback or one.create_service.defers_ports for one in request.changes):
         return
-    if any(one.update_service.goes_back or one.create_service.goes_back for one in request.changes):
-        return
-    declared = {_name(tx, call) for one in request.changes for call in (one.create_service, one.update_service)}
-    of_stack = tx.services.by("stack", request.deployed_stack) if request.deployed_stack else ()
-    lost = lost_writers.undeclared(of_stack, declared)
     for before, after in changes:
-        if after is None:
-            continue
-        why = lost_writers.refusal(after, lost) if before is None else ""
-        if why := why or shared_volumes.refusal(before, after, tx):
+        if after is not None and (why := shared_volumes.refusal(before, after, tx)):
             raise _named(FailedPrecondition(why), "service", after.spec.annotations.name)
         await asyncio.sleep(0)
 
@@ -90,7 +81,7 @@ def _named(error: FlotaError, kind: str, name: str) -> FlotaError:
     return named
 
 
-def _try(op: Operation, word: str, call: Any, is_deploy: bool, tx: Transaction) -> None:
+def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:
     match word:
         case "create_network":
             networks.create_network(tx, op, spec_of("network", call))
@@ -101,7 +92,7 @@ def _try(op: Operation, word: str, call: Any, is_deploy: bool, tx: Transaction) 
         case "create_service":
             create_as_requested(tx, op, call, spec_of("service", call))
         case "update_service":
-            update_as_requested(tx, op, call, is_deploy=is_deploy)
+            update_as_requested(tx, op, call)
         case _:
             services.remove_service(tx, op, call.service_id, prunes=call.prunes)
 

@@ -64,7 +64,7 @@ class Secrets(ControlBase):
         """Update a config's labels. Raises OutOfSequence, NotFound, InvalidArgument (any other change)."""
         stored = (await self._fresh()).configs.get(request.config_id)
         if stored is not None and request.spec.data == shown(stored).spec.data:
-            # The client writes back what it was shown, such as the revision of a stack that it deploys itself.
+            # The client writes back what it was shown.
             request.spec.ClearField("data")
         return api.UpdateConfigResponse(config=await self._relabel(CONFIG, request.config_id, request))
 

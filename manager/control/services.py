@@ -9,7 +9,6 @@ from flota.manager.access.permissions import may_change, stack_of
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.hand_backs import check_not_handed_back
 from flota.manager.control.label_filters import matching_as_shown
-from flota.manager.controllers.stacks.lock import clients_lock
 from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.data import ended_files
 from flota.manager.findings.services import of_changes
@@ -102,8 +101,7 @@ class Services(ControlBase):
         """
 
         def update(tx: Transaction, op: Operation) -> tuple[Service, Service]:
-            is_deploy = clients_lock(tx, stack_of(request.spec.annotations)) is not None
-            changed = update_as_requested(tx, op, request, is_deploy=is_deploy)
+            changed = update_as_requested(tx, op, request)
             if request.rollback != UpdateServiceRequest.ROLLBACK_PREVIOUS:
                 _check_not_split(tx)
             return next((change.before for change in changes_in(tx) if change.before), changed), changed
@@ -195,8 +193,6 @@ async def findings_of(
         findings += map(Finding, rollback_warnings(tx, change.after))
     if change.before is not None and request is not None and request.rollback:
         findings += _of_kept_replica(tx, change.before, request.rollback_to)
-    if change.before is not None and request is not None and request.goes_back:
-        findings += keep_one_replica(tx, change.before, copy.deepcopy(request.spec))
     if change.after is not None and request is not None and not request.rollback:
         findings += ignored_login(request.spec, change.after.spec)
     return by_severity(findings)
@@ -211,11 +207,9 @@ def _of_kept_replica(tx: Transaction, before: Service, revision: int) -> list[Fi
 
 
 def _check_not_split(tx: Transaction) -> None:
-    """Raise FailedPrecondition if a change in `tx` splits a volume. A large stack has been checked as a whole."""
+    """Raise FailedPrecondition if a change in `tx` splits a volume."""
     for before, after in changes_in(tx):
-        if after is None or not (why := shared_volumes.refusal(before, after, tx)):
-            continue
-        if clients_lock(tx, stack_of(after.spec.annotations)) is None:
+        if after is not None and (why := shared_volumes.refusal(before, after, tx)):
             raise FailedPrecondition(f"service {after.spec.annotations.name}: {why}")
 
 
@@ -236,9 +230,7 @@ def create_as_requested(
         )
 
 
-def update_as_requested(
-    tx: Transaction, op: Operation, request: UpdateServiceRequest, *, is_deploy: bool = False
-) -> Service:
+def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRequest) -> Service:
     """Carry out an UpdateService request, which is either an update or a rollback."""
     if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS:
         before = find(tx.services, "service", request.service_id)
@@ -248,9 +240,6 @@ def update_as_requested(
     spec = spec_of("service", request)
     stored = find(tx.services, "service", request.service_id)
     _keep_replicas(stored, spec)
-    if request.goes_back:
-        spec = copy.deepcopy(spec)
-        keep_one_replica(tx, stored, spec)
     with op.within_quota(tx):
         return services.update_service(
             tx,
@@ -259,9 +248,7 @@ def update_as_requested(
             spec,
             request.version,
             request.as_given,
-            origin=services.Origin.UNPASSED_VERSION if request.goes_back else services.Origin.REQUEST,
             explicit_monitors=request.explicit_monitors,
-            is_clients_deploy=is_deploy,
             deployed=request.deployed_services,
         )
 

@@ -10,6 +10,7 @@ from functools import partial
 from flota.manager.controllers.features import raise_level
 from flota.manager.migrations.firewall_exemptions import record_exemptions
 from flota.manager.migrations.slice_meaning import record_slice_meanings
+from flota.manager.migrations.stack_records import adopt_revisions
 from flota.manager.recovery.suspension import wait_while
 from flota.manager.store import Store
 from flota.rpc.errors import TurnedAway
@@ -22,6 +23,7 @@ _TIMEOUT = 10.0
 
 async def migrate(store: Store) -> None:
     """Idempotent. The level rises last, because the steps before it ask which level wrote the objects."""
+    await adopt_revisions(store)
     await record_slice_meanings(store)
     await record_exemptions(store)
     if _is_old(store.cluster):

@@ -2,7 +2,6 @@
 
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import ResourceExhausted
-from flota.specs.stacks.stack_records import is_record
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.store_pb2 import StoreAction
 
@@ -17,8 +16,7 @@ def refuse_growth(store: Store, tx: Transaction) -> None:
     """Raise DiskFull if `tx` creates an object, starts or scales up a service, or changes a service's task spec."""
     for (word, id), action in tx.actions.items():
         if action.kind == StoreAction.KIND_CREATE:
-            # Exempt the configs that hold a stack's lock or revisions, because even `stack rm` creates the lock.
-            grows = word in _ADDED_KINDS and not is_record(action.object.config)
+            grows = word in _ADDED_KINDS
         elif action.kind == StoreAction.KIND_UPDATE and word == "service":
             before = store.services.get(id)
             grows = before is not None and _starts_tasks(before.spec, action.object.service.spec)

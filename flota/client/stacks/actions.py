@@ -5,8 +5,12 @@ All functions raise ClientError. They also raise gRPC errors, which an enclosing
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+import getpass
+import os
+import socket
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from flota.client import lookup
@@ -18,18 +22,16 @@ from flota.client.routing import route_hosts
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, judged, services_of
-from flota.client.stacks.large.deploy_lock import who
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.queueing import Call, submit
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
 from flota.specs.findings import Finding, Severity, at_least
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.networks.network_options import PREDEFINED
-from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
+from flota.stacks.model import Stack
 from flota.stacks.translation.names import IMAGE
 from flota.v1 import stack_pb2 as api
 lazy from flota.client.session import Session
-lazy from flota.client.stacks.large import deploy as large
 lazy from flota.stacks.plan import DeployPlan
 lazy from flota.stacks.records import stack_of
 
@@ -41,22 +43,13 @@ async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> 
     """Return the plan for deploying `stack`, and its findings."""
     stack, warnings, _ = await _with_digests(session, stack, options)
     warnings[:0] = _of_files(stack)
-    if stack.is_too_large_for_leader:
-        warnings.append("could not check the effects on data and placement: the stack is too large for the leader")
-    if stack.is_too_large_for_leader:
-        return await large.plan(session, stack, options), warnings
     made, more = await _ask_for_plan(session, stack.name, _input(stack, options))
     return made, list(dict.fromkeys(warnings + more))
 
 
 async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[DeployPlan, list[str]]:
     """Return the plan for a rollback to `revision`, and warnings."""
-    stack = stack_of(name, revision)
-    if not stack.is_too_large_for_leader:
-        return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
-    options = Options(prune=True)
-    stack, warnings, _ = await _with_digests(session, stack, options)
-    return await large.plan(session, stack, options, keep_objects=True), warnings
+    return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
 
 
 async def deploy(
@@ -72,33 +65,31 @@ async def deploy(
     for finding in (*_of_files(stack), *await left_in_docker(session, stack)):
         reporter.warn_once(finding)
     await check_external(session, stack, "is declared as external")
-    if options.on_failure and stack.is_too_large_for_leader:
-        raise Refused(f"stack {stack.name} is too large for --on-failure, which needs the leader to deploy it")
     if (from_git := (await followed(session)).get(stack.name)) is not None:
         reporter.warn(deploy_warning(from_git))
-    prepare = _Preparer(session, stack, options, reporter)
+    # The tags whose digests could not be renewed.
+    unresolved: list[str] = []
 
     async def call(run_options: api.RunOptions) -> str:
+        # The digests are resolved only now, because the wait for the turn may be long.
+        pinned, warnings, unresolved[:] = await _with_digests(session, stack, options)
+        for warning in warnings:
+            reporter.warn_once(warning)
+        for spec in pinned.services if options.with_registry_auth else ():
+            spec.task.container.registry_auth = credentials_for(spec.task.container.image, session.warn)
         request = api.ApplyStackRequest(
             name=stack.name,
-            input=_input(await prepare(), options),
+            input=_input(pinned, options),
             options=run_options,
             source=options.source,
             plan_digest=options.plan_digest,
         )
         return (await session.control.ApplyStack(request)).run_id
 
-    await _run(
-        session,
-        stack,
-        options,
-        reporter,
-        call,
-        lambda: large.deploy(session, stack.name, prepare, options, reporter),
-    )
-    if prepare.unresolved and not options.accepts_present_images:
+    await _run(session, stack, options, reporter, call)
+    if unresolved and not options.accepts_present_images:
         raise NotResolved(
-            f"stack {stack.name} is deployed, but may not have the newest image of {', '.join(prepare.unresolved)}: "
+            f"stack {stack.name} is deployed, but may not have the newest image of {', '.join(unresolved)}: "
             "deploy again when the registry answers, or add --resolve-image changed to keep the present images"
         )
 
@@ -112,10 +103,8 @@ async def roll_back(
 ) -> None:
     """Restore the services of `revision`, and remove the others."""
     reporter = reporter or SessionReporter(session)
-    options = replace(options, prune=True, resolve_image="always", source=f"rollback to {revision.revision}")
     stack = stack_of(name, revision)
     await check_external(session, stack, "is needed")
-    prepare = _Preparer(session, stack, options, reporter)
 
     async def call(run_options: api.RunOptions) -> str:
         request = api.RollbackStackRequest(name=name, revision=revision.revision, options=run_options)
@@ -123,14 +112,7 @@ async def roll_back(
             request.registry_auth[spec.annotations.name] = credentials_for(spec.task.container.image, session.warn)
         return (await session.control.RollbackStack(request)).run_id
 
-    await _run(
-        session,
-        stack,
-        options,
-        reporter,
-        call,
-        lambda: large.deploy(session, name, prepare, options, reporter, keep_objects=True),
-    )
+    await _run(session, stack, options, reporter, call)
 
 
 async def remove(
@@ -144,9 +126,8 @@ async def remove(
     if not name:
         # An empty name, used as a filter, would select every stack.
         return None
-    existing = await inventory(session, name)
-    known = await session.control.GetStack(api.GetStackRequest(name=name, with_revisions=not existing))
-    if not (existing or known.revisions or known.running or name in await followed(session)):
+    known = await session.control.GetStack(api.GetStackRequest(name=name, with_revisions=True))
+    if not (known.revisions or known.running or await inventory(session, name) or name in await followed(session)):
         return None
 
     async def call(run_options: api.RunOptions) -> str:
@@ -163,14 +144,7 @@ def removal_errors(left: Iterable[str]) -> list[str]:
     return [f"failed to remove {failure}" for failure in left]
 
 
-async def _run(
-    session: Session,
-    stack: Stack,
-    options: Options,
-    reporter: Reporter,
-    call: Call,
-    without_leader: Callable[[], Awaitable[None]],
-) -> None:
+async def _run(session: Session, stack: Stack, options: Options, reporter: Reporter, call: Call) -> None:
     served = (spec for spec in stack.services if spec.annotations.name not in stack.behind_traefik)
     routes = [route for spec in served for route in spec.routes]
     existing = await services_of(session, stack.name) if routes else []
@@ -180,17 +154,11 @@ async def _run(
         for warning in await route_hosts.host_warnings(session, routes, former, route_hosts.look_up):
             reporter.warn(warning)
 
-    work: Awaitable[None]
-    if stack.is_too_large_for_leader:
-        _warn_of_size(stack, reporter)
-        work = without_leader()
-    else:
-        run_id = await submit(session, stack.name, _run_options(options), reporter, call)
-        work = RunWatcher(session, run_id, reporter).run()
+    run_id = await submit(session, stack.name, _run_options(options), reporter, call)
     # Check the hosts concurrently, because a name server may be slow.
     checking = asyncio.create_task(check_hosts(), name="hosts of new routes")
     try:
-        await work
+        await RunWatcher(session, run_id, reporter).run()
         await checking
     finally:
         checking.cancel()
@@ -200,39 +168,9 @@ async def _run(
         reporter.say(f"Nothing changed: stack {stack.name} is what the files say")
 
 
-def _warn_of_size(stack: Stack, reporter: Reporter) -> None:
-    reporter.warn(
-        f"stack {stack.name} has more than {MAX_OBJECTS:,} objects or {MAX_BYTES >> 20}MiB: "
-        "this client deploys it, and the deploy stops if the client does. It is not a release: "
-        "release commands and canaries do not hold back other services, pruned services are removed first, "
-        "scheduled jobs switch at once, and after a failure the stack is neither held nor rolled back as a whole"
-    )
-
-
 def _of_files(stack: Stack) -> list[Finding]:
-    """The findings from reading the files. The leader adds the notes that are new, unless the stack is too large."""
-    warnings = at_least(Severity.WARNING, stack.warnings)
-    return [*warnings, *stack.notes] if stack.is_too_large_for_leader else warnings
-
-
-@dataclass
-class _Preparer:
-    """Adds digests and credentials to the stack. Call it when the deploy is ready to start."""
-
-    session: Session
-    stack: Stack
-    options: Options
-    reporter: Reporter
-    # The tags whose digests the last call could not renew.
-    unresolved: Sequence[str] = ()
-
-    async def __call__(self) -> Stack:
-        pinned, warnings, self.unresolved = await _with_digests(self.session, self.stack, self.options)
-        for warning in warnings:
-            self.reporter.warn_once(warning)
-        for spec in pinned.services if self.options.with_registry_auth else ():
-            spec.task.container.registry_auth = credentials_for(spec.task.container.image, self.session.warn)
-        return pinned
+    """The warnings from reading the files. The leader adds the notes that are new."""
+    return at_least(Severity.WARNING, stack.warnings)
 
 
 async def _with_digests(session: Session, stack: Stack, options: Options) -> tuple[Stack, list[str], list[str]]:
@@ -262,7 +200,7 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
 
 async def check_applied(session: Session, stack: Stack) -> None:
     """Raise Refused if the files newly ask for what no deploy can apply. The leader would too, but after any builds."""
-    if stack.unapplied and (refusal := (await judged(session, stack, await inventory(session, stack.name))).refusal):
+    if stack.unapplied and (refusal := (await judged(session, stack)).refusal):
         raise Refused(f"{refusal}; nothing of stack {stack.name} was changed")
 
 
@@ -298,8 +236,15 @@ def _input(stack: Stack, options: Options) -> api.DeployInput:
 
 
 def _run_options(options: Options) -> api.RunOptions:
-    message = api.RunOptions(detach=options.detach, client=who())
+    message = api.RunOptions(detach=options.detach, client=_account())
     message.on_failure = _ON_FAILURE[options.on_failure]
     if options.stall_timeout is not None:
         message.stall_timeout.FromNanoseconds(round(options.stall_timeout * 1e9))
     return message
+
+
+def _account() -> str:
+    """Return user@host, under which root's deploys are shown."""
+    with suppress(OSError):
+        return f"{getpass.getuser()}@{socket.gethostname()}"
+    return f"uid {os.getuid()}@{socket.gethostname()}"

@@ -1,7 +1,7 @@
 """Reads a stack's objects, which are identified by its label, and its history."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import NamedTuple
 
 from flota.client.errors import Missing
@@ -19,21 +19,9 @@ from flota.v1.control_pb2 import (
     ListTasksRequest,
 )
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.stack_pb2 import GetStackRequest, StackRevision, StoredRevision
-lazy from flota.stacks.records import from_config, unpack
+from flota.v1.stack_pb2 import GetStackRequest, StackRevision
+lazy from flota.stacks.records import unpack
 lazy from flota.stacks.unapplied import LastRevisions, Verdict, judge
-
-
-@dataclass
-class Inventory(StackState):
-    """The objects of one stack, by name."""
-
-    # The revisions stored as configs, newest first.
-    revisions: list[StoredRevision] = field(default_factory=list)
-
-    def __bool__(self) -> bool:
-        """Whether the stack has any object or revision."""
-        return super().__bool__() or bool(self.revisions)
 
 
 class Revision(NamedTuple):
@@ -55,7 +43,7 @@ async def services_of(session: Session, name: str) -> list[Service]:
     return list((await session.control.ListServices(ListServicesRequest(filters=of_stack(name)))).services)
 
 
-async def inventory(session: Session, name: str) -> Inventory:
+async def inventory(session: Session, name: str) -> StackState:
     """Read all objects of a stack."""
     mine = of_stack(name)
     services, networks, secrets, configs = await session.gather(
@@ -64,21 +52,20 @@ async def inventory(session: Session, name: str) -> Inventory:
         session.control.ListSecrets(ListSecretsRequest(filters=mine)),
         session.control.ListConfigs(ListConfigsRequest(filters=mine)),
     )
-    return Inventory(
+    return StackState(
         {service.spec.annotations.name: service for service in services},
         {network.spec.annotations.name: network for network in networks.networks},
         {secret.spec.annotations.name: secret for secret in secrets.secrets},
         {config.spec.annotations.name: config for config in configs.configs if not is_record(config)},
-        revisions=sorted(filter(None, map(from_config, configs.configs)), key=lambda each: -each.number),
     )
 
 
-async def judged(session: Session, stack: Stack, existing: StackState) -> Verdict:
+async def judged(session: Session, stack: Stack) -> Verdict:
     """Return what a deploy of `stack` would not apply, as far as a client can tell."""
     request = GetStackRequest(name=stack.name, with_revisions=True, with_source=bool(stack.unapplied))
     past = (await session.control.GetStack(request)).revisions
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
-    existing = replace(existing, all_networks={network.id: network for network in networks})
+    existing = replace(await inventory(session, stack.name), all_networks={network.id: network for network in networks})
     return judge(stack, existing, LastRevisions.before(stack, existing, past))
 
 

@@ -96,7 +96,7 @@ class RunWatcher:
             found = {service.id: service for service in await services_of(self._session, run.stack)}
             services = [found[each.id] for each in run.deployed if each.id in event.waits_for and each.id in found]
             created = {each.id for each in run.deployed if each.created}
-            await wait_for(self._session, event, services, created, display, None, self._warn_once)
+            await wait_for(self._session, event, services, created, display, self._warn_once)
 
     def _warn_once(self, text: str) -> None:
         """The display's wait and the leader's wait find the same warnings."""

@@ -120,13 +120,12 @@ async def wait_for(
     services: Sequence[Service],
     created: Collection[str],
     display: Display,
-    stall_timeout: float | None,
-    warn: Callable[[str], None] | None = None,
+    warn: Callable[[str], None],
 ) -> None:
     """Show the wait that `event` starts. For the services in `created`, failures from before the wait count too."""
     goals = None
     if event.kind == StackEvent.KIND_WAIT_FOR_DEPENDENCIES:
         goals = {id: goal_of(dependency) for id, dependency in event.waits_for.items()}
-    waiter = Waiter(session, services, display, goals=goals, stall_timeout=stall_timeout)
+    waiter = Waiter(session, services, display, goals=goals, stall_timeout=None)
     waiter.history(await tasks_of(session, [service.id for service in services if service.id not in created]))
     await waiter.run(warn)

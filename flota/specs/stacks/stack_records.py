@@ -1,4 +1,4 @@
-"""Configs that store a stack's revisions or its deploy lock: nothing mounts them, and lists omit them."""
+"""Configs that stand for a stack's revision or a webhook: nothing mounts them, and lists omit them."""
 
 from flota.v1.objects_pb2 import Config
 
@@ -6,5 +6,5 @@ RECORD = "flota.stack.record"
 
 
 def is_record(config: Config) -> bool:
-    """Whether a config stores a stack's revision or deploy lock."""
+    """Whether a config stands for a stack's revision or a webhook."""
     return RECORD in config.spec.annotations.labels

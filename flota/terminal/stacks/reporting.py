@@ -6,7 +6,6 @@ from contextlib import contextmanager
 
 import click
 
-from flota.client.stacks.large.deploy_lock import LockLost
 from flota.client.stacks.reporting import GroupingReporter
 from flota.specs.messages.command_lines import shell_words
 from flota.terminal.interrupts import continue_in_background
@@ -41,13 +40,9 @@ def printing(stack: str, quiet: bool = False) -> Iterator[Printer]:
     printer.began_at = click.get_current_context().find_root().obj.began_at or printer.began_at
     try:
         yield printer
-    except LockLost:
-        if printer.pending:
-            echo(f"Given up: {not_deployed(printer.pending)}.", err=True)
-        raise
     except asyncio.CancelledError:
         if printer.pending:
             echo(f"Interrupted: {not_deployed(printer.pending)}.", err=True)
-        if printer.accepted or printer.converging:
+        if printer.accepted:
             continue_in_background(f"flota stack ps {shell_words(stack)}")
         raise

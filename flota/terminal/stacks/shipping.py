@@ -102,8 +102,6 @@ async def ship_files(session: Session, stack: Stack, *, preview: bool) -> None:
 
 
 async def _check(session: Session, stack: Stack) -> None:
-    if stack.is_too_large_for_leader:
-        raise CommandFailed(f"stack {stack.name} is too large for --ship-files, which needs the leader to deploy it")
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes if stack.local_data else ()
     for volume in sorted(stack.local_data.keys() - {one.name for node in nodes for one in node.description.volumes}):
         raise CommandFailed(

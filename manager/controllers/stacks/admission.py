@@ -40,8 +40,7 @@ from flota.rpc.errors import (
 )
 from flota.specs.findings import Finding
 from flota.specs.stacks.stack_releases import yields_to_commit
-from flota.stacks import records
-from flota.stacks.changes import add_findings, add_fingerprints, deploy_changes, removal_changes, service_names
+from flota.stacks.changes import add_findings, deploy_changes, mark_secrets, removal_changes, service_names
 from flota.stacks.difference import Baseline, differing_fields
 from flota.stacks.errors import one_line
 from flota.stacks.model import StackState
@@ -135,7 +134,7 @@ class Submission:
                     change.planned_version = live[change.name].spec_version.index
             if not goes_back:
                 made = in_release_order(made, plan, live, detach=not needs_verdict)
-            add_fingerprints(made)
+            mark_secrets(made)
             supplied_inputs.restrict(made, check)
             return made
 
@@ -242,7 +241,7 @@ class Submission:
     def _check_turn(self, tx: Transaction) -> None:
         check_stack(self.op.caller_in(tx), self.name)
         queues.check_not_overtaken(tx, self.name, self.options.ticket)
-        holder = lock.locked_by(tx, self.name, self.followers, self.op.now())
+        holder = lock.locked_by(tx, self.name, self.followers)
         if holder := holder or queues.ahead_of(tx, self.name, self.options.ticket):
             raise OutOfSequence(f"{holder} is deploying stack {self.name}")
         newest = release.newest_run(tx, self.name)
@@ -325,10 +324,6 @@ class Submission:
             previous = copy.deepcopy(previous)
             release.supersede(tx, previous, run)
             tx.update(previous)
-        if lock.clients_lock(tx, self.name) is not None:
-            lease = records.LEASE_SECONDS
-            run.events.add(text=f"That deploy has not renewed its lock for {lease:g} seconds: taking the lock over")
-        lock.hold(tx, run, self.op.now())
         queues.take_turn(tx, self.name, self.options.ticket)
         remember_notes(stack, (Finding.from_message(event.finding) for event in run.events))
         # A service that the files leave out keeps its restart policy.

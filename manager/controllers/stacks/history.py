@@ -1,7 +1,6 @@
 """Stores a stack's revisions.
 
-A client that deploys a large stack itself writes its revision as a config, which is moved into the store ("adopted").
-Stored revisions are also listed as configs, so that such a client and `docker stack rm` see them.
+They are also listed as configs, so that `docker stack rm` removes them with the stack.
 """
 
 import asyncio
@@ -14,37 +13,15 @@ from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
 from flota.specs.services.task_templates import template_limits
 from flota.specs.stacks.stack_records import RECORD
-from flota.stacks.records import KEPT, SUPERSEDED, as_config, from_config, next_revision, short_outcome, summary_of
+from flota.stacks.records import KEPT, SUPERSEDED, as_config, next_revision, short_outcome, summary_of
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import Stack, StackRun, StoredRevision
 
 
 def revisions(tables: Store | Transaction, name: str) -> list[StoredRevision]:
-    """The revisions of a stack, the newest first, including those in configs that are not adopted yet."""
-    found = {each.number: each for each in map(from_config, _record_configs(tables, name)) if each is not None}
-    found |= {each.number: each for each in tables.stack_revisions.by("stack", name)}
-    return sorted(found.values(), key=lambda each: -each.number)
-
-
-def _record_configs(tables: Store | Transaction, name: str) -> list[Config]:
-    return [each for each in tables.configs.by("stack", name) if from_config(each) is not None]
-
-
-def adopt(tx: Transaction, config_id: str, stack_id: str) -> None:
-    """Move a revision from its config into the store; it keeps its id. `stack_id` is used if the stack is new."""
-    config = tx.configs.get(config_id)
-    revision = from_config(config) if config is not None else None
-    if config is None or revision is None:
-        return
-    tx.remove(config)
-    if tx.stacks.by_name(revision.stack) is None:
-        tx.create(Stack(id=stack_id, name=revision.stack))
-    if all(each.number != revision.number for each in tx.stack_revisions.by("stack", revision.stack)):
-        revision.ClearField("meta")
-        tx.create(revision)
-        # Trim the history here, because a client does so only when an admin runs it.
-        drop_oldest(tx, revision.stack)
+    """The revisions of a stack, the newest first."""
+    return sorted(tables.stack_revisions.by("stack", name), key=lambda each: -each.number)
 
 
 async def revision_of(store: Store, run: StackRun, now: float) -> StoredRevision | None:
@@ -68,7 +45,6 @@ def record(tx: Transaction, run: StackRun, revision: StoredRevision, new_id: str
     """Store the result of `revision_of` as the revision of `run`. Mutates `run`. A run adds at most one revision."""
     incomplete = bool(run.pending_services)
     if revision.id:
-        adopt(tx, revision.id, new_id)
         run.revision_id, run.owns_revision = revision.id, False
     stored = tx.stack_revisions.get(run.revision_id)
     if stored is not None and (revision.id or run.owns_revision):
@@ -116,9 +92,6 @@ def drop_oldest(tx: Transaction, name: str, keep: int = KEPT) -> None:
     for stored in tx.stack_revisions.by("stack", name):
         if stored.number not in kept:
             tx.remove(stored)
-    for config in _record_configs(tx, name):
-        if (found := from_config(config)) is not None and found.number not in kept:
-            tx.remove(config)
 
 
 def listed_as_configs(store: Store, labels: Mapping[str, str]) -> list[Config]:

@@ -1,24 +1,17 @@
 """The deploy lock, which allows one exclusive run per stack at a time.
 
-The Stack object arbitrates between runs. A client that deploys a large stack itself uses a config named STACK.deploying
-as its lock. An exclusive run also holds that config, and waits while a client holds it.
+The lock is `StackRun.exclusive` of the run that the Stack object names.
 """
 
-import copy
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from flota.manager.clocks.clock import Clock, seconds
+from flota.manager.clocks.clock import Clock
 from flota.manager.store import Store, Transaction
-from flota.specs.stacks.stack_records import RECORD
 from flota.specs.stacks.stack_releases import Event, next_state
-from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
-from flota.stacks.translation.names import NAMESPACE
-from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackRun
 
-_RUN = "flota.stack.run"
 # Seconds for which a run still counts as followed after its client disconnects, to allow reconnecting to a new leader.
 _RECONNECT_SECONDS = 5.0
 
@@ -57,63 +50,17 @@ def exclusive_run(tables: Store | Transaction, name: str) -> StackRun | None:
     return run if run is not None and run.exclusive else None
 
 
-def locked_by(tables: Store | Transaction, name: str, followers: Followers, now: float) -> str:
+def locked_by(tables: Store | Transaction, name: str, followers: Followers) -> str:
     """Return the holder of the stack's deploy lock, or "" if a new run may start."""
     run = exclusive_run(tables, name)
     if run is not None and (not run.waiting or (_keeps_its_turn(run) and followers.is_followed(run.id))):
         return run.started_by
-    config = clients_lock(tables, name)
-    if config is None:
-        return ""
-    renewed_at = seconds(config.meta.updated_at)
-    # A config's timestamp can be in the future after the clock was set back.
-    since = max(renewed_at if renewed_at < now + LEASE_SECONDS else 0.0, tables.waits_restart_at)
-    return holder_of(config) if now < since + LEASE_SECONDS else ""
+    return ""
 
 
 def _keeps_its_turn(run: StackRun) -> bool:
     """Whether a waiting run blocks the next run, provided that a client follows it."""
     return not run.detach and next_state(run.release.state, Event.NEW_COMMIT) is None
-
-
-def clients_lock(tables: Store | Transaction, name: str) -> Config | None:
-    """Return the lock if a client holds it, and not a run."""
-    config = _lock(tables, name)
-    return config if config is not None and _RUN not in config.spec.annotations.labels else None
-
-
-def holder_of(config: Config) -> str:
-    return config.spec.annotations.labels.get(HOLDER) or "another user"
-
-
-def _lock(tables: Store | Transaction, name: str) -> Config | None:
-    config = tables.configs.by_name(record_name(name, "deploying"))
-    if config is None:
-        return None
-    labels = config.spec.annotations.labels
-    return config if labels.get(RECORD) == TURN and labels.get(NAMESPACE, name) == name else None
-
-
-def hold(tx: Transaction, run: StackRun, now: float) -> None:
-    """Take or renew the lock for `run`."""
-    name, held = record_name(run.stack, "deploying"), _lock(tx, run.stack)
-    if held is None and tx.configs.by_name(name) is not None:
-        # A user's own config has the name, so no client can lock this stack either.
-        return
-    config = Config(id=run.id) if held is None else copy.deepcopy(held)
-    config.spec.annotations.name, config.spec.data = name, b"turn"
-    config.spec.annotations.labels.update(
-        {NAMESPACE: run.stack, RECORD: TURN, HOLDER: run.started_by, _RUN: run.id, BEAT: f"{now:.3f}"}
-    )
-    (tx.create if held is None else tx.update)(config)
-
-
-def release(tx: Transaction, run: StackRun) -> None:
-    """Release the lock. Mutates `run`."""
-    run.exclusive = False
-    held = _lock(tx, run.stack)
-    if held is not None and held.spec.annotations.labels.get(_RUN) == run.id:
-        tx.remove(held)
 
 
 def drop_changes(tx: Transaction, run: StackRun) -> None:
@@ -126,6 +73,5 @@ def drop_changes(tx: Transaction, run: StackRun) -> None:
 
 def finish(tx: Transaction, run: StackRun, failure: str = "") -> None:
     """Mark the run as finished and release its lock. Mutates `run`."""
-    release(tx, run)
     drop_changes(tx, run)
-    run.finished, run.failure = True, failure
+    run.exclusive, run.finished, run.failure = False, True, failure

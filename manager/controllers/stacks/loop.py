@@ -1,4 +1,4 @@
-"""The leader's loop for stacks: starts a runner for each unfinished run, adopts revisions, removes leftovers."""
+"""The leader's loop for stacks: starts a runner for each unfinished run, and removes leftovers."""
 
 import asyncio
 from collections.abc import Iterator
@@ -10,16 +10,11 @@ from flota.manager.controllers.stacks.runner import Runner
 from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.operations import Operations
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, Transaction
-from flota.specs.ids import new_id
-from flota.specs.stacks.stack_records import RECORD
-from flota.stacks.records import OUTCOME, REVISION, from_config
-from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackBatch, StackRun
 
-# Seconds for which a finished run or an orphaned batch is kept. Adoption of a revision without an outcome is delayed
-# equally long, because a client can add the outcome only while the revision is a config.
+# Seconds for which a finished run or an orphaned batch is kept.
 KEEP_SECONDS = 600.0
-# The key for adopting revisions and removing expired records.
+# The key for removing expired records.
 _CLEANUP = "cleanup"
 
 
@@ -27,7 +22,7 @@ class StackController(KeyedController[str]):
     """Reconciles stack runs, keyed by run id."""
 
     name = "stacks"
-    kinds = ("stack_run", "stack_batch", "config")
+    kinds = ("stack_run", "stack_batch")
 
     def __init__(self, operations: Operations) -> None:
         super().__init__(operations.store, operations.clock)
@@ -52,23 +47,16 @@ class StackController(KeyedController[str]):
             await Runner(self._operations, key).run()
             return None
         self._next_expiry = None
-        await self._adopt()
         await self._remove_expired()
         return None if self._next_expiry is None else self._next_expiry - self._clock.now()
 
-    def _has_expired(self, obj: Config | StackRun | StackBatch) -> bool:
+    def _has_expired(self, obj: StackRun | StackBatch) -> bool:
         """Whether `obj` has expired. If not, schedule the next cleanup for its expiry."""
         at = seconds(obj.meta.updated_at) + KEEP_SECONDS
         if at > self._clock.now():
             self._next_expiry = min(at, self._next_expiry or at)
             return False
         return True
-
-    async def _adopt(self) -> None:
-        for config in self._store.configs:
-            if from_config(config) and (OUTCOME in config.spec.annotations.labels or self._has_expired(config)):
-                stack_id = new_id(self._operations.rng)
-                await self._store.update(partial(history.adopt, config_id=config.id, stack_id=stack_id))
 
     async def _remove_expired(self) -> None:
         store = self._store
@@ -94,6 +82,4 @@ class StackController(KeyedController[str]):
 
 def _matters(event: Event) -> bool:
     obj, old = event.object, event.old
-    if isinstance(obj, Config):
-        return obj.spec.annotations.labels.get(RECORD) == REVISION
     return not isinstance(obj, StackRun) or old is None or obj.finished

@@ -27,7 +27,7 @@ from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
-from flota.specs.access.ownership import GENERATED
+from flota.specs.access.ownership import FINGERPRINT, GENERATED
 from flota.specs.errors import BadValue
 from flota.specs.findings import Finding, Severity
 from flota.specs.messages.command_lines import shell_words
@@ -42,7 +42,6 @@ from flota.specs.versions import (
 from flota.stacks.additions import apply_additions, withhold_host_network
 from flota.stacks.changes import WRITES, deploy_changes, with_hint
 from flota.stacks.difference import Baseline
-from flota.stacks.fingerprint import LABEL
 from flota.stacks.label_routes import leave_to_traefik
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.older_images import older_images
@@ -330,7 +329,7 @@ def _as_seen_by(caller: Caller, secrets: Mapping[str, Secret]) -> tuple[dict[str
         if not may_read_secret(caller, secret):
             unreadable.add(name)
             spec = SecretSpec(annotations=secret.spec.annotations, template_driver=secret.spec.template_driver)
-            spec.annotations.labels.pop(LABEL, None)
+            spec.annotations.labels.pop(FINGERPRINT, None)
             seen[name] = Secret(id=secret.id, meta=secret.meta, spec=spec)
     return seen, unreadable
 

@@ -95,13 +95,13 @@ def signal(run: StackRun, event: Event) -> bool:
     return state is not None
 
 
-def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> None:
+def observe(tx: Transaction, run: StackRun, seen: Observation) -> None:
     """Apply an observation from a wait to the release's state."""
     was_held = run.release.state == Release.STATE_HELD
     if not signal(run, seen.event):
         return
     if was_held:
-        _end_hold(tx, run, now)
+        _end_hold(tx, run)
     if seen.event is Event.HOLD:
         run.release.reason = seen.reason
         _hold(tx, run, ends_wait=seen.ends_wait, way_on=seen.way_on)
@@ -115,7 +115,7 @@ def observe(tx: Transaction, run: StackRun, seen: Observation, now: float) -> No
 
 def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: str = "") -> None:
     """Put the release on hold and free the deploy lock. With `ends_wait`, the client prints the ways out and exits."""
-    lock.release(tx, run)
+    run.exclusive = False
     run.release.refuses_promotion = not _can_promote(tx, run)
     run.release.has_failed_job = _has_failed_job(tx, run)
     if ends_wait:
@@ -133,20 +133,19 @@ def _has_failed_job(tables: ReadTables, run: StackRun) -> bool:
     return job is not None and is_job(job) and bool(given_up(job, tasks_of(tables, job.id, ORCHESTRATED)))
 
 
-def _end_hold(tx: Transaction, run: StackRun, now: float) -> None:
+def _end_hold(tx: Transaction, run: StackRun) -> None:
     run.failure = run.failed_task_id = run.release.reason = run.release.failed_service_id = ""
     run.release.has_failed = run.release.awaits_promotion = run.release.refuses_promotion = False
     run.release.has_failed_job = False
     del run.advice[:]
     history.set_outcome(tx, run, "")
-    if run.pending_services and lock.clients_lock(tx, run.stack) is None:
+    if run.pending_services:
         run.exclusive = True
-        lock.hold(tx, run, now)
 
 
-def complete(tx: Transaction, run: StackRun, now: float) -> None:
+def complete(tx: Transaction, run: StackRun) -> None:
     """Mark the release as converged, after all service changes are applied and the services are stable."""
-    observe(tx, run, Observation(Event.CONVERGE), now)
+    observe(tx, run, Observation(Event.CONVERGE))
     history.set_outcome(tx, run, CONVERGED)
 
 
@@ -191,7 +190,7 @@ def fail(tx: Transaction, run: StackRun, reason: str, error: Exception, batch_id
 def _begin_rollback(tx: Transaction, run: StackRun, batch_id: str) -> None:
     """Replace the run's remaining changes with a rollback."""
     signal(run, Event.ROLL_BACK)
-    lock.release(tx, run)
+    run.exclusive = False
     lock.drop_changes(tx, run)
     tx.create(StackBatch(id=batch_id, run_id=run.id, changes=[StackChange(action=StackChange.ACTION_ROLL_BACK)]))
     run.batch_ids.append(batch_id)
@@ -244,7 +243,7 @@ def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
             update_controls.promote_update(tx, op, service.id, one_step=False)
         else:
             update_controls.resume_update(tx, op, service.id)
-    observe(tx, run, Observation(Event.PROMOTE), op.now())
+    observe(tx, run, Observation(Event.PROMOTE))
     save(tx, run)
     return run
 

@@ -13,15 +13,14 @@ from flota.manager.store import Store, Transaction
 from flota.rpc.errors import NotFound
 from flota.specs.images.image_references import ImageReference
 from flota.specs.services.task_images import images_of
-from flota.specs.stacks.stack_records import RECORD
 from flota.stacks import records
-from flota.v1.objects_pb2 import Config, Service, ServiceHistory
+from flota.v1.objects_pb2 import Service, ServiceHistory
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.stack_pb2 import StoredRevision
 
 # An image id or a prefix of one.
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{1,64})")
-type _Source = Service | ServiceHistory | Config | StoredRevision
+type _Source = Service | ServiceHistory | StoredRevision
 
 
 class Use(NamedTuple):
@@ -71,18 +70,14 @@ class NeededImages:
 
     async def _needs(self) -> list[_Needs]:
         store = self._store
-        sources: list[_Source] = [*store.services, *store.histories, *store.stack_revisions, *self._revision_configs()]
+        sources: list[_Source] = [*store.services, *store.histories, *store.stack_revisions]
         # Stored messages never change, so a thread may read them.
         return await asyncio.to_thread(self._cache.values, sources)
 
     async def _recent_needs(self) -> list[_Needs]:
         task_specs = list(old_revisions.recent_task_specs(self._store))
-        revisions = await _uncached_needs([*old_revisions.recent_revisions(self._store), *self._revision_configs()])
+        revisions = await _uncached_needs(list(old_revisions.recent_revisions(self._store)))
         return [*revisions, await asyncio.to_thread(_needs_of_tasks, task_specs)]
-
-    def _revision_configs(self) -> list[Config]:
-        configs = self._store.configs
-        return [config for config in configs if config.spec.annotations.labels.get(RECORD) == records.REVISION]
 
 
 def raise_checkpoint(tx: Transaction, node_id: str, at_least: int) -> int:
@@ -141,7 +136,7 @@ def _specs(source: _Source) -> Iterable[ServiceSpec]:
         return source.spec, source.previous_spec
     if isinstance(source, ServiceHistory):
         return [revision.spec for revision in source.revisions]
-    unpacked = records.unpack(source.spec.data if isinstance(source, Config) else source.content)
+    unpacked = records.unpack(source.content)
     return unpacked.services if unpacked is not None else ()
 
 

@@ -15,18 +15,15 @@ from flota.manager.operations.admission.name_claims import claim_names
 from flota.manager.operations.admission.routes import check_routes_free
 from flota.manager.operations.admission.slice_meaning import record_slice_meaning
 from flota.manager.operations.images.registries import check_registry_allowed
-from flota.manager.operations.images.registry_logins import login_for
 from flota.manager.operations.images.signatures import check_signed
 from flota.manager.operations.lookup import find
 from flota.manager.operations.networks.networks import join_own_network
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.references import resolve
-from flota.manager.operations.rules import check_service
 from flota.manager.operations.swarm.backup_targets import require_targets
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.specs.access import passwords
-from flota.specs.defaults import with_defaults
 from flota.specs.networks.port_ranges import port_ranges
 from flota.specs.rules.routes import route_key
 from flota.specs.volumes.writers import data_binds
@@ -34,20 +31,6 @@ from flota.stacks.hidden_values import restore_values
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
-
-
-def check_may_deploy(tx: Transaction, op: Operation, spec: ServiceSpec) -> None:
-    """Check that the caller may store `spec` under its name. Raises InvalidArgument, NotFound, PermissionDenied."""
-    check_service(spec)
-    caller, stored = op.caller_in(tx), tx.services.by_name(spec.annotations.name)
-    resolved, before = ServiceSpec(), stored.spec if stored is not None else None
-    resolved.CopyFrom(with_defaults(spec))
-    if before is not None:
-        check_stack(caller, stack_of(before.annotations), f"the service {spec.annotations.name}")
-        resolved.task.container.registry_auth = login_for(spec, before)
-    complete(tx, op, resolved, before)
-    check_service_change(tx, caller, resolved, before)
-    check_cluster_stays_reachable(tx, caller, resolved, before, op.manager_addresses())
 
 
 def service_to_change(tx: Transaction, op: Operation, call: str, reference: str) -> Service:

@@ -24,11 +24,10 @@ from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.rules import check_annotations, check_file_head, check_file_spec
 from flota.manager.operations.secrets.removed_values import remember
-from flota.manager.operations.secrets.stack_revisions import check_revision
 from flota.manager.store import Reader, Transaction, View
 from flota.manager.store.versions import family_of, table_of
 from flota.rpc.auth.callers import Caller
-from flota.rpc.errors import AlreadyExists, InvalidArgument
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.specs import features
 from flota.specs.access.ownership import BACKUP_SECRET, HOOK_SERVICE
 from flota.specs.errors import SpecError
@@ -45,12 +44,14 @@ from flota.specs.routing.reverse_proxy import (
     is_user,
     users_of,
 )
+from flota.specs.stacks.stack_records import RECORD
 from flota.specs.versions import (
     File,
     kind_of,
     name_of,
 )
 from flota.stacks.hidden_values import HIDDEN_CONTENT
+from flota.stacks.records import REVISION, TURN
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, Version
@@ -110,8 +111,6 @@ def create_file[M: (Secret, Config)](
     if (holder := kind.view(tx).by_name(name)) is not None:
         raise AlreadyExists.of(kind.word, name, holder.id)
     _check_family(tx, op.caller_in(tx), made)
-    if isinstance(made, Config):
-        check_revision(tx, op, made)
     made.supplier = supplier_name(op.caller_in(tx))
     made.is_adopted = stack_of(made.spec.annotations) != stack_of(spec.annotations)
     with noting_variables(tx, op.caller_in(tx), made):
@@ -165,8 +164,6 @@ def relabel_file[M: (Secret, Config)](
     if name_of(changed) != name_of(stored):
         _check_family(tx, caller, changed)
         changed.supplier = supplier_name(caller)
-    if isinstance(changed, Config):
-        check_revision(tx, op, changed, stored)
     if changed != stored:
         with noting_variables(tx, caller, stored, changed):
             tx.update(changed)
@@ -212,6 +209,13 @@ def _admit(
     """Label the object with its stack or owner, and check that the caller may store it. Raises PermissionDenied."""
     annotations = spec.annotations
     _check_not_for_managers(caller, word, annotations)
+    if word == CONFIG.word and annotations.labels.get(RECORD) in (TURN, REVISION):
+        # A command before 0.12.0 that deploys a large stack itself takes its lock first. Nobody may write a revision,
+        # because a rollback applies it with the rights of another user.
+        raise FailedPrecondition(
+            f"only the leader deploys a large stack and keeps its records ({RECORD}): "
+            "upgrade the flota command to 0.12.0 or later; nothing was changed"
+        )
     if not is_admin(caller):
         for field in admin_fields(spec):
             raise needs_role(caller, field)

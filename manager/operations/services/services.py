@@ -185,7 +185,6 @@ def update_service(
     *,
     origin: Origin = Origin.REQUEST,
     explicit_monitors: Collection[str] = (),
-    is_clients_deploy: bool = False,
     deployed: Collection[str] = (),
 ) -> Service:
     """Update a service's spec. Any update runs a failed job again.
@@ -193,7 +192,7 @@ def update_service(
     An unchanged spec resumes a paused update, clears the result of one that was rolled back, and changes nothing else.
 
     `as_given` is the spec as a Docker API client sent it. Docker shows even a no-op update, so a no-op with `as_given`
-    is stored, but keeps the rollback target. `is_clients_deploy`: the client of a large stack sends it from its files.
+    is stored, but keeps the rollback target.
     `deployed`: as in `create_service`, for a deploy by any client.
 
     Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode), FailedPrecondition.
@@ -203,7 +202,7 @@ def update_service(
     # Only a deploy by Docker's client renews its record; other updates repeat the stored one.
     docker = DockerDeploy.of(Service(as_given=_storable(as_given)))
     is_dockers_deploy = docker is not None and bool(docker.deployed_at) and docker != DockerDeploy.of(stored)
-    is_deploy = origin is Origin.FILES or is_dockers_deploy or is_clients_deploy
+    is_deploy = origin is Origin.FILES or is_dockers_deploy
     changed = _with_spec(tx, op, stored, spec, origin, explicit_monitors, is_deploy)
     if as_given:
         changed.as_given = as_given

@@ -25,7 +25,6 @@ NOT_APPLIED = Code(
 @whole_swarm("stack_revision")
 async def unapplied_files(view: View) -> AsyncFindings:
     store = view.store
-    # A large stack has its revisions in configs, and no Stack object.
     names = {stack_of(service.spec.annotations) async for service in each(list(store.services))} - {""}
     newest = [(name, past[0]) async for name in each(sorted(names)) if (past := revisions(store, name))]
     if not newest:

@@ -25,6 +25,11 @@ if sys.version_info >= (3, 11):
 else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
+if sys.version_info >= (3, 13):
+    from warnings import deprecated as _deprecated
+else:
+    from typing_extensions import deprecated as _deprecated
+
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
@@ -685,10 +690,12 @@ class CreateServiceRequest(_message.Message):
     """The service replaces one of Docker's, so its replicas keep their directories. If it is stopped: Service.defers_ports."""
     awaits_former_writer: _builtins.bool
     """The deploy is repeated after a refusal for a former writer, which its file may have. The service waits for that one."""
-    goes_back: _builtins.bool
-    """The rollback of a large stack sends the spec from a revision, so no rule for writers refuses it. A quota still
-    does, because only the client knows that this is a rollback.
-    """
+    @_builtins.property
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def goes_back(self) -> _builtins.bool: ...
+    @goes_back.setter
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def goes_back(self, value: _builtins.bool) -> None: ...
     @_builtins.property
     def spec(self) -> _specs_pb2.ServiceSpec: ...
     @_builtins.property
@@ -777,8 +784,12 @@ class UpdateServiceRequest(_message.Message):
     """With ROLLBACK_PREVIOUS: the number of the revision to go back to; 0 = the previous one."""
     as_given: _builtins.bytes
     """From the Docker API: Service.as_given. If set, even an update that changes nothing is stored, as in Docker."""
-    goes_back: _builtins.bool
-    """As in CreateServiceRequest. The files in the image's VOLUME pass to any image, and the service keeps one replica."""
+    @_builtins.property
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def goes_back(self) -> _builtins.bool: ...
+    @goes_back.setter
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def goes_back(self, value: _builtins.bool) -> None: ...
     @_builtins.property
     def version(self) -> _types_pb2.Version: ...
     @_builtins.property
@@ -2734,8 +2745,12 @@ class CheckChangesRequest(_message.Message):
     FROM_FILE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     ONLY_ASKS_FIELD_NUMBER: _builtins.int
-    deployed_stack: _builtins.str
-    """Set if the changes deploy this stack, and so name all services of its file."""
+    @_builtins.property
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def deployed_stack(self) -> _builtins.str: ...
+    @deployed_stack.setter
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def deployed_stack(self, value: _builtins.str) -> None: ...
     from_file: _builtins.bool
     """The specs come from a Compose file, so a volume without a stack's label is an external one, which must exist."""
     only_asks: _builtins.bool

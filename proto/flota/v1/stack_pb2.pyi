@@ -731,7 +731,7 @@ Global___FieldPaths: _TypeAlias = FieldPaths  # noqa: Y015
 
 @_typing.final
 class StoredRevision(_message.Message):
-    """StoredRevision is a StackRevision in the store. A client that deploys a large stack writes it as a config."""
+    """StoredRevision is a StackRevision in the store."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

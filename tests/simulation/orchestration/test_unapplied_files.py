@@ -9,6 +9,7 @@ from flota.manager.controllers.stacks import file_guard
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.homes.preflight import external_volumes
+from flota.manager.migrations.stack_records import adopt_revisions
 from flota.rpc.errors import FailedPrecondition
 from flota.stacks.records import as_config, pack, unpack
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
@@ -108,6 +109,7 @@ async def test_a_gap_of_a_stack_that_a_client_deploys_is_a_problem():
             tx.create(config)
 
         await world.store.update(as_client_leaves_it)
+        await adopt_revisions(world.store)
         assert len(await problems(world, "file-not-applied")) == 1
 
 

@@ -15,7 +15,6 @@ import pytest
 
 from flota.cli import commands
 from flota.cli.main import main
-from tests.examples import slow
 from tests.unit.cli.daemon import Daemon
 from tests.unit.debs import deb
 
@@ -67,24 +66,10 @@ def on_terminal(daemon: Daemon, *argv: str, **env: str) -> tuple[int, str, str]:
     return process.returncode, shown.decode(), err
 
 
-def make_stacks_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the client deploy every stack itself, without the warning that test_stack_leader.py checks."""
-    monkeypatch.setattr("flota.stacks.model.MAX_OBJECTS", 0)
-    monkeypatch.setattr("flota.client.stacks.actions._warn_of_size", lambda stack, reporter: None)
-
-
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[Daemon]:
     with Daemon(tmp_path) as daemon:
         yield daemon
-
-
-@pytest.fixture(params=[*slow([True]), False], ids=["client-deploys", "leader-deploys"])
-def either_engine(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """Run a stack test with a stack that is too large for the leader, and with an ordinary one. Returns which."""
-    if request.param:
-        make_stacks_large(monkeypatch)
-    return bool(request.param)
 
 
 @pytest.fixture

@@ -13,14 +13,13 @@ from flota.docker_api.endpoints.routes import ROUTES
 from flota.docker_api.server import application
 from flota.manager.homes.placement import lost_writers
 from flota.specs.access.ownership import SHARED, STACK
-from flota.stacks.model import Stack
 from flota.v1.objects_pb2 import Task
 from tests.unit.cli.conftest import Ran
 from tests.unit.cli.stacks import deploy, write
 
 pytestmark = pytest.mark.slow
 DOCKER = Path(__file__).parents[3] / ".cache/docker/docker"
-CLIENTS = pytest.mark.parametrize("client", ["flota", "large", "docker"])
+CLIENTS = pytest.mark.parametrize("client", ["flota", "docker"])
 WRITER = "{image: db, volumes: ['data:/data']}"
 
 
@@ -45,8 +44,7 @@ def docker(swarm, tmp_path):
 
 
 @pytest.fixture
-def send(client, flota, docker, tmp_path, monkeypatch):
-    monkeypatch.setattr(Stack, "is_too_large_for_leader", client == "large")
+def send(client, flota, docker, tmp_path):
 
     def send(services: str, *flags: str, rest: str = "") -> Ran:
         file = write(tmp_path, f"version: '3.8'\nservices: {{{services}}}\nvolumes: {{data: }}\n{rest}")
@@ -229,7 +227,7 @@ def test_a_rollback_keeps_one_replica_with_its_files(swarm, send, flota, command
     assert done.err.count("the rollback keeps one replica") == holds_files
 
 
-@pytest.mark.parametrize("client", ["flota", "large"])
+@pytest.mark.parametrize("client", ["flota"])
 def test_a_rollback_may_change_the_image_and_a_deploy_may_not(swarm, send, flota):
     send("db: {image: 'db:1', deploy: {replicas: 2}}")
     send("db: {image: 'db:2', deploy: {replicas: 1}}")
@@ -242,7 +240,7 @@ def test_a_rollback_may_change_the_image_and_a_deploy_may_not(swarm, send, flota
     assert swarm.cluster.service("shop_db").went_back
 
 
-@pytest.mark.parametrize("client", ["flota", "large"])
+@pytest.mark.parametrize("client", ["flota"])
 @pytest.mark.parametrize("holds_files", [True, False])
 def test_a_rollback_keeps_a_later_service_with_its_files(swarm, send, flota, holds_files):
     send("app: {image: app}")

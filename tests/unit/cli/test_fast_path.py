@@ -61,10 +61,10 @@ def test_read_commands_import_neither_grpc_nor_asyncio(filled: Daemon) -> None:
     assert loaded(code, "grpc", "asyncio").endswith("\n[]\n")
 
 
-def test_a_deploy_imports_nothing_for_large_stacks_or_for_imports_of_volumes(swarm: Daemon, flota: Flota, tmp_path):
+def test_a_deploy_imports_nothing_for_imports_of_volumes(swarm: Daemon, flota: Flota, tmp_path):
     (file := tmp_path / "compose.yml").write_text("services: {web: {image: busybox}}")
     code = f"from flota.cli.main import main\nassert not main(['stack', 'deploy', '-d', '-c', '{file}', 'shop'])"
-    assert loaded(code, "flota.client.stacks.large.deploy", "structlog").endswith("\n[]\n")
+    assert loaded(code, "structlog").endswith("\n[]\n")
 
 
 def test_only_the_first_garbage_collection_is_postponed():

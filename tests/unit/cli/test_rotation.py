@@ -24,7 +24,7 @@ from flota.specs.routing.resolving import resolve
 from flota.specs.routing.reverse_proxy import CERTIFICATE, MIDDLEWARES, PAGE, PURPOSE, USERS
 from flota.specs.services.secret_variables import find_secret
 from flota.specs.versions import ACTIVATED
-from flota.stacks import fingerprint, model, records
+from flota.stacks import fingerprint, records
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Node
@@ -321,10 +321,7 @@ def test_a_command_returns_to_the_first_version_only_if_the_mount_stays_the_same
 
 
 @pytest.mark.parametrize("scene", ["mount", "config"], indirect=True)
-@pytest.mark.parametrize("by_client", [False, True])
-def test_a_file_returns_to_the_first_version_and_stays_on_it(scene, monkeypatch, by_client):
-    if by_client:
-        monkeypatch.setattr(model, "MAX_OBJECTS", 0)
+def test_a_file_returns_to_the_first_version_and_stays_on_it(scene):
     scene.deploy("new")
     scene.deploy_external("blog")
     scene.deploy_external("blog", "shop_key.1")
@@ -332,8 +329,7 @@ def test_a_file_returns_to_the_first_version_and_stays_on_it(scene, monkeypatch,
     scene.deploy("newest")
     scene.deploy_external("blog", "shop_key.1")
     assert mounted(scene.daemon, "blog_web") == b"old"
-    if not by_client:
-        assert [(one.name, one.severity) for one in scene.problems()] == [("blog_web", Problem.SEVERITY_ADVICE)]
+    assert [(one.name, one.severity) for one in scene.problems()] == [("blog_web", Problem.SEVERITY_ADVICE)]
     scene.deploy_external("blog")
     assert mounted(scene.daemon, "blog_web") == b"newest"
 
@@ -358,15 +354,6 @@ def test_the_dashboard_leaves_a_numbered_name_and_names_its_service(scene):
     scene.deploy_external("blog")
     assert "still used by service pinned_web" in scene.rotate_in_dashboard("newest", "shop_key.2")
     assert [mounted(scene.daemon, name) for name in ("pinned_web", "blog_web")] == [b"new", b"newest"]
-
-
-def test_a_deploy_that_the_client_executes_follows_the_same_rules(scene, monkeypatch):
-    monkeypatch.setattr(model, "MAX_OBJECTS", 0)
-    assert "older value" not in scene.deploy("new").err
-    assert "keeps secret" not in scene.deploy_external("blog").err
-    assert "shop_key goes back to an older value" in scene.deploy("old").err
-    assert "keeps secret shop_key.2" in scene.deploy_external("blog").err
-    assert [mounted(scene.daemon, name) for name in ("shop_web", "blog_web")] == [b"old", b"new"]
 
 
 def test_a_version_is_kept_for_the_revision_of_another_stack(scene, monkeypatch):

@@ -32,7 +32,6 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return write(tmp_path, SHOP)
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_deploy_creates_all_objects_in_order_and_waits(working: Daemon, flota: Flota, shop: Path) -> None:
     done = deploy(flota, shop)
     assert (done.status, done.err) == (0, "")
@@ -70,7 +69,6 @@ def test_an_identical_deploy_changes_nothing(working: Daemon, flota: Flota, shop
     assert working.cluster.service("shop_web").meta.version.index == version
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_only_changed_services_are_updated(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -98,7 +96,6 @@ def test_an_image_that_was_pinned_stays_pinned_unless_asked(working: Daemon, flo
     assert working.cluster.service("shop_web").spec.task.container.image == "web:1"
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_a_service_that_crashes_fails_the_deploy_with_the_reason(working: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = write(tmp_path, CRASH)
     done = deploy(flota, file)
@@ -142,7 +139,6 @@ def test_prune_keeps_objects_that_no_deploy_created(working: Daemon, flota: Flot
     assert names_of(working, "secrets") == {"shop_password"}
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_prune_removes_objects_that_are_no_longer_in_the_file(
     working: Daemon, flota: Flota, shop: Path, tmp_path: Path
 ) -> None:
@@ -226,7 +222,6 @@ def test_a_deploy_with_one_refused_object_changes_nothing(
     assert stored_objects(swarm) == before
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_a_refused_update_leaves_the_other_services_unchanged(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     text = "services: {first: {image: 'web:1'}, second: {image: web}, third: {image: web}}"
     assert deploy(flota, write(tmp_path, text), "-d").status == 0
@@ -238,7 +233,6 @@ def test_a_refused_update_leaves_the_other_services_unchanged(swarm: Daemon, flo
     assert names_of(swarm, "services") == {"shop_first", "shop_second", "shop_third"}
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_a_changed_network_is_left_as_is_with_a_warning(working: Daemon, flota: Flota, shop: Path) -> None:
     deploy(flota, shop, "-d")
     shop.write_text(SHOP.replace("internal: true", "labels: {a: b}"))
@@ -247,7 +241,6 @@ def test_a_changed_network_is_left_as_is_with_a_warning(working: Daemon, flota: 
     assert "network shop_back stays as it is, although the file says something else about internal, labels" in done.err
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_depends_on_decides_the_order_and_waits_at_the_first_deploy(
     working: Daemon, flota: Flota, tmp_path: Path
 ) -> None:
@@ -277,7 +270,6 @@ services:
     assert not [line for line in deploy(flota, file).lines if line.startswith("Waiting")]
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_dependents_of_a_failing_service_are_not_deployed(working: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = write(
         tmp_path,
@@ -354,7 +346,6 @@ def test_commands_report_a_missing_stack(working: Daemon, flota: Flota) -> None:
     assert (done.status, done.err) == (0, "Nothing found in stack: nope\n")
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_rm_removes_everything_and_waits_for_the_tasks(working: Daemon, flota: Flota, shop: Path) -> None:
     before = names_of(working, "networks")
     deploy(flota, shop, "-q")
@@ -373,7 +364,6 @@ def test_rm_removes_everything_and_waits_for_the_tasks(working: Daemon, flota: F
     assert names_of(working, "networks") == before
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_rm_removes_the_network_of_a_task_on_a_down_node(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = write(tmp_path, "services: {web: {image: web}}")
     deploy(flota, file, "-d")
@@ -459,10 +449,8 @@ def test_invalid_input_is_a_one_line_error(
 
 
 def test_plan_lists_the_changes_without_applying_them(
-    either_engine: bool, working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
+    working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    unchecked = "Warning: could not check the effects on data and placement: the stack is too large for the leader\n"
-    warning = unchecked if either_engine else ""
     done = deploy(flota, shop, "--plan")
     assert done.status == 2
     assert done.lines[0] == "Stack shop: 6 to create"
@@ -470,12 +458,12 @@ def test_plan_lists_the_changes_without_applying_them(
     assert not names_of(working, "services")
     deploy(flota, shop, "-q")
     done = flota("stack", "diff", "-c", str(shop), "shop")
-    assert (done.status, done.out, done.err) == (0, "No changes: stack shop is what the files say.\n", warning)
+    assert (done.status, done.out, done.err) == (0, "No changes: stack shop is what the files say.\n", "")
     monkeypatch.setenv("VERSION", "2")
     monkeypatch.setenv("DB_PASSWORD", "other")
     shop.write_text(SHOP.replace("replicas: 2", "replicas: 5"))
     done = flota("stack", "diff", "-c", str(shop), "shop")
-    assert (done.status, done.err) == (2, warning)
+    assert (done.status, done.err) == (2, "")
     assert done.lines == [
         "Stack shop: 3 to change; 3 tasks of 2 services are replaced",
         "~ secret shop_password  (its content differs: shop_password.2 is made of it)",
@@ -550,7 +538,6 @@ def test_lint(flota: Flota, tmp_path: Path) -> None:
     assert flota("stack", "lint", "-c", str(good), "--ignore", "nope").status == 125
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_a_profile_that_was_ignored_is_recorded_until_an_admin_starts_it(
     working: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -578,7 +565,6 @@ def test_a_profile_that_was_ignored_is_recorded_until_an_admin_starts_it(
     )
 
 
-@pytest.mark.usefixtures("either_engine")
 @pytest.mark.parametrize(
     ("keys", "top", "refusal"),
     [
@@ -600,7 +586,6 @@ def test_a_file_that_would_not_be_applied_is_refused(
     assert flota("stack", "config", "-c", str(path)).status == 0
 
 
-@pytest.mark.usefixtures("either_engine")
 @pytest.mark.parametrize(("flags", "status"), [([], 1), (["--internal"], 0)])
 def test_an_external_network_must_have_the_protections_of_the_file(
     working: Daemon, flota: Flota, tmp_path: Path, flags: list[str], status: int

@@ -1,17 +1,12 @@
 """Stack history: rotation of secrets and configs, revisions, rollbacks, and concurrent deploys."""
 
-import copy
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from flota.client.stacks.large import deploy_lock
-from flota.manager.controllers.stacks import lock
-from flota.stacks import records
-from flota.stacks.records import HOLDER, KEPT
-from flota.v1.control_pb2 import CreateConfigRequest
+from flota.stacks.records import KEPT
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.cli.stacks import SHOP, UNCHANGED, deploy, names_of, write
@@ -36,7 +31,6 @@ def secret_of(daemon: Daemon) -> tuple[str, bytes]:
     return reference.secret_name, stored.spec.data
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_changed_secrets_and_configs_are_rotated_automatically(
     swarm: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,7 +67,6 @@ def test_changed_secrets_and_configs_are_rotated_automatically(
     assert not names_of(swarm, "secrets") | names_of(swarm, "configs")
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_changing_labels_of_secrets_and_configs_does_not_update_services(
     swarm: Daemon, flota: Flota, shop: Path
 ) -> None:
@@ -103,7 +96,7 @@ def test_changing_labels_of_secrets_and_configs_does_not_update_services(
     assert secret is not None
     assert config is not None
     assert secret.spec.annotations.labels["team"] == "shop"
-    assert "flota.stack.fingerprint" in secret.spec.annotations.labels, "what tells its content apart stays"
+    assert "flota.stack.fingerprint" in secret.spec.annotations.labels, "the mark of a deploy stays"
     assert (secret.spec.data, config.spec.annotations.labels["owner"]) == (b"geheim", "alice")
     assert {service.id: service.meta.version.index for service in store.services} == services
     assert deploy(flota, shop, "-d").lines[-1] == UNCHANGED
@@ -115,7 +108,6 @@ def test_changing_labels_of_secrets_and_configs_does_not_update_services(
     assert names_of(swarm, "secrets") == {"shop_password"}
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_history_lists_revisions_and_rollback_restores_them(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -175,7 +167,6 @@ def test_missing_revisions_and_secrets_are_reported(swarm: Daemon, flota: Flota,
     )
 
 
-@pytest.mark.usefixtures("either_engine")
 def test_only_the_newest_revisions_and_their_configs_are_kept(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = tmp_path / "compose.yml"
     for number in range(1, KEPT + 4):
@@ -202,70 +193,3 @@ def test_concurrent_deploys_are_serialized(
     images = {swarm.cluster.service(f"shop_s{n}").spec.task.container.image for n in range(12)}
     assert len(images) == 1, "never some of one and some of the other"
     assert flota("stack", "history", "-q", "shop").lines == ["2", "1"]
-    assert not names_of(swarm, "configs"), "the lock is released"
-
-
-def begin_deploy(daemon: Daemon) -> None:
-    """Create the deploy lock of a client that never renews it."""
-    request = CreateConfigRequest()
-    request.spec.annotations.name, request.spec.data = "shop.deploying", b"turn"
-    request.spec.annotations.labels["flota.stack.holder"] = "alice@far"
-    request.spec.annotations.labels["flota.stack.record"] = "turn"
-    daemon.run(daemon.cluster.control.CreateConfig(request, None))
-
-
-@pytest.mark.usefixtures("either_engine")
-def test_the_lock_of_a_killed_deploy_expires(
-    swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("VERSION", "1")
-    for module in (deploy_lock, lock, records):
-        monkeypatch.setattr(module, "LEASE_SECONDS", 2)
-    begin_deploy(swarm)
-    done = deploy(flota, write(tmp_path, WEB), "-d")
-    assert done.status == 0
-    assert done.lines == [
-        "Waiting: alice@far is deploying stack shop",
-        "That deploy has not renewed its lock for 2 seconds: taking the lock over",
-        "Creating network shop_default",
-        "Creating service shop_web",
-    ]
-    assert "shop.deploying" not in names_of(swarm, "configs")
-
-
-def test_a_deploy_that_loses_its_lock_makes_no_further_changes(working: Daemon, tmp_path: Path) -> None:
-    file = write(
-        tmp_path,
-        """
-services:
-  a: {image: x, deploy: {placement: {constraints: [node.id==nope]}}}
-  b: {image: x, depends_on: [a]}
-""",
-    )
-    command = ["-H", working.host, "stack", "deploy", "-c", str(file), "shop"]
-    code = (
-        "import sys; from flota.client.stacks.large import deploy_lock; from flota.cli.main import main;"
-        "from flota.stacks import model; model.MAX_OBJECTS = 0;"
-        f"deploy_lock.BEAT_SECONDS = 0.05; sys.exit(main({command!r}))"
-    )
-
-    def take_over(tx) -> None:
-        lock = copy.deepcopy(tx.configs.by_name("shop.deploying"))
-        lock.spec.annotations.labels[HOLDER] = "alice@far"
-        tx.update(lock)
-
-    process = subprocess.Popen([sys.executable, "-uc", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-    try:
-        assert any(line.startswith("Waiting until shop_a") for line in process.stdout)
-        working.run(working.cluster.store.update(take_over))
-        _, err = process.communicate(timeout=60)
-    finally:
-        process.kill()
-    assert process.returncode == 1
-    assert err.splitlines()[-2:] == [
-        "Given up: shop_b is not deployed.",
-        "flota: alice@far took over stack shop with another deploy, as this one renewed no lock for 20 seconds: "
-        "this one changes nothing more (flota stack diff shows what it has left undone)",
-    ]
-    assert names_of(working, "services") == {"shop_a"}
-    assert "shop.deploying" in names_of(working, "configs"), "the other one's turn stays"

@@ -14,14 +14,13 @@ from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import lock, loop, runner
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import InvalidArgument, OutOfSequence, PermissionDenied, Unavailable, Undecided
-from flota.stacks import model, records
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.stack import translate
 from flota.v1.control_pb2 import RemoveConfigRequest, UpdateServiceRequest
 from flota.v1.logs_pb2 import LogOptions
 from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest, StackRun
 from flota.v1.users_pb2 import Owner, UserRole
-from tests.unit.cli.conftest import Flota, make_stacks_large
+from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.manager.control.signatures import ONE, Registry, require
 from tests.unit.stacks.helpers import project
@@ -77,41 +76,8 @@ def set_user(daemon: Daemon, name: str, role: int | None, *stacks: str) -> None:
     daemon.run(daemon.cluster.put(cluster))
 
 
-def test_revisions_stored_as_configs_are_migrated(
-    swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    make_stacks_large(monkeypatch)
+def test_only_an_admin_removes_a_revision_of_a_running_stack(swarm: Daemon, flota: Flota, deploy) -> None:
     deploy(WEB.format(1))
-    deploy(WEB.format(2))
-    assert names(swarm, "configs") == ["shop.revision.1", "shop.revision.2"]
-    form = ("stack", "history", "--format", "{{.Revision}} {{.By}} {{.Changes}}", "shop")
-    before = flota(*form).lines
-    monkeypatch.setattr(loop, "KEEP_SECONDS", 0.2)
-    swarm.restart_stack_controller()
-    swarm.until(lambda: not names(swarm, "configs"))
-    assert flota("config", "rm", "shop.revision.1").status == 1
-    assert flota(*form).lines == before
-    monkeypatch.undo()
-    assert flota("-H", swarm.host, "stack", "rollback", "-d", "shop").status == 0
-    assert image(swarm) == "web:1"
-
-
-@pytest.mark.slow
-def test_the_deploys_of_a_large_stack_share_the_history(
-    swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    deploy(WEB.format(1))
-    deploy(WEB.format(2))
-    with monkeypatch.context() as large:
-        make_stacks_large(large)
-        assert flota("stack", "history", "-q", "shop").lines == ["2", "1"]
-        deploy(WEB.format(3))
-        assert names(swarm, "secrets") == ["shop_key", "shop_key.2", "shop_key.3"], "it keeps what revisions need"
-        assert flota("stack", "rollback", "-d", "--to", "1", "shop").status == 0
-        assert image(swarm) == "web:1"
-    assert flota("stack", "rollback", "-d", "shop").status == 0
-    assert image(swarm) == "web:3"
-    assert flota("stack", "history", "-q", "shop").lines == ["5", "4", "3", "2", "1"]
     set_user(swarm, "ci", UserRole.USER_ROLE_OPERATOR, "shop")
     oldest = RemoveConfigRequest(config_id=next(iter(swarm.cluster.store.stack_revisions)).id)
     with pytest.raises(PermissionDenied, match="a revision of the running stack shop needs the role admin"):
@@ -126,7 +92,7 @@ def test_a_waiting_run_locks_the_stack_only_while_a_client_follows_it(
 ) -> None:
     first = call(swarm, "ApplyStack", request(WAITING)).run_id
     until_run(swarm, first, lambda run: run.waiting)
-    assert names(swarm, "configs") == ["shop.deploying"], "the client of a large stack waits, too"
+    assert names(swarm, "configs") == [], "the lock is no object of its own"
     monkeypatch.setattr(lock, "_RECONNECT_SECONDS", 0)
     with swarm.control.followers.following(first), pytest.raises(OutOfSequence, match="root is deploying stack shop"):
         call(swarm, "ApplyStack", request(WAITING))
@@ -220,32 +186,6 @@ def test_an_accepted_deploy_needs_no_registry_for_signatures(swarm: Daemon, monk
     swarm.work()
     assert not until_run(swarm, id, lambda run: not run.exclusive).failure
     assert image(swarm) == f"example.com/app:latest@{ONE}"
-
-
-@pytest.mark.slow
-def test_migrated_revisions_count_towards_the_history_limit(
-    swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    make_stacks_large(monkeypatch)
-    monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
-    # Simulate a client with the operator role, which may not remove revisions.
-    monkeypatch.setattr("flota.manager.controllers.stacks.history.remove_as_config", lambda *_: None)
-    for number in range(records.KEPT + 1):
-        deploy(f"services: {{web: {{image: 'web:{number}'}}}}")
-    swarm.until(lambda: not names(swarm, "configs"))
-    assert sorted(each.number for each in swarm.cluster.store.stack_revisions) == list(range(2, records.KEPT + 2))
-
-
-def test_the_client_deploys_a_stack_that_is_too_large_for_the_leader(
-    swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(model, "MAX_OBJECTS", 2)
-    (tmp_path / "compose.yml").write_text(WEB.format(1))
-    done = flota("stack", "deploy", "-d", "-c", str(tmp_path / "compose.yml"), "shop")
-    assert done.status == 0
-    assert "this client deploys it" in done.err
-    assert "release commands and canaries do not hold back other services" in done.err
-    assert (image(swarm), list(swarm.cluster.store.stack_runs)) == ("web:1", [])
 
 
 def test_redeploying_a_spec_written_by_docker_does_not_restart_tasks(

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from flota.specs.access.ownership import FINGERPRINT
 from flota.specs.versions import OBJECT
 from flota.stacks.changes import REMOVE, add_fingerprints, deploy_changes, removal_changes
 from flota.stacks.compose.files import read_text, reading_through
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.encrypted_variables import hide_variables
 from flota.stacks.errors import ComposeError
-from flota.stacks.fingerprint import LABEL
 from flota.stacks.lint import find_all
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import plan
@@ -36,7 +36,7 @@ def test_the_client_asks_for_a_length_and_sends_no_value(value, length):
     changes = deploy_changes(plan(made, StackState()), made)
     add_fingerprints(changes)
     [secret] = [one.secret for one in changes if one.kind == "secret"]
-    assert (secret.generate_length, secret.data, LABEL in secret.annotations.labels) == (length, b"", False)
+    assert (secret.generate_length, secret.data, FINGERPRINT in secret.annotations.labels) == (length, b"", False)
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from flota.manager.store.recent_events import KEPT, RecentEvents
 from flota.manager.store.watch import WatchHub
 from flota.rpc.errors import InvalidArgument, Unavailable
 from flota.v1.control_pb2 import EventsRequest, RemoveServiceRequest
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Config, Node
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 from tests.unit.manager.control.cluster import ControlPlane
@@ -71,12 +71,7 @@ async def test_node_events_cover_state_and_availability_but_not_status_messages(
 
 async def test_internal_configs_have_no_events_and_secret_data_is_not_shown(cluster: ControlPlane) -> None:
     await create_secret(cluster, "key", b"x")
-    from flota.v1.control_pb2 import CreateConfigRequest
-
-    request = CreateConfigRequest()
-    request.spec.annotations.name, request.spec.data = "shop.deploying", b"x"
-    request.spec.annotations.labels["flota.stack.record"] = "turn"
-    await cluster.control.CreateConfig(request, None)
+    await cluster.put(Config(id="h", spec={"annotations": {"name": "hook", "labels": {"flota.stack.record": "hook"}}}))
     events = await past(cluster)
     assert told(events, "secret") == [("create", {"name": "key"})]
     assert told(events, "config") == []

@@ -2,14 +2,11 @@
 
 import pytest
 
-from flota.manager.controllers.stacks.lock import TURN
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.access.ownership import STACK
-from flota.specs.stacks.stack_records import RECORD
 from flota.specs.syntax.mounts import parse_mount
 from flota.stacks.translation.names import IMAGE
 from flota.v1.control_pb2 import CheckChangesRequest, CreateServiceRequest, UpdateServiceRequest
-from flota.v1.objects_pb2 import Config
 from flota.v1.specs_pb2 import ServiceSpec
 
 SPLIT = "own node's volume data"
@@ -34,9 +31,9 @@ def update_of(cluster, name, **fields):
     return UpdateServiceRequest(service_id=name, version=cluster.service(name).meta.version, **fields)
 
 
-async def check(cluster, *requests, stack=""):
+async def check(cluster, *requests):
     calls = [{"create_service" if isinstance(one, CreateServiceRequest) else "update_service": one} for one in requests]
-    await cluster.control.CheckChanges(CheckChangesRequest(changes=calls, deployed_stack=stack), None)
+    await cluster.control.CheckChanges(CheckChangesRequest(changes=calls), None)
 
 
 async def test_a_creation_and_a_scale_up_are_refused_and_change_nothing(cluster):
@@ -72,20 +69,8 @@ async def test_the_rollback_of_an_update_opens_no_port_that_was_restricted_befor
         asked.task.force_update += 1
 
 
-async def test_a_large_stack_is_judged_as_a_whole_before_its_first_change(cluster):
+async def test_a_dry_run_judges_its_changes_as_a_whole(cluster):
     replicas = CreateServiceRequest(spec=spec("web", 2))
     with pytest.raises(FailedPrecondition, match=SPLIT):
         await check(cluster, replicas)
     await check(cluster, replicas, CreateServiceRequest(spec=spec("cron")))
-    await cluster.put(Config(id="lock", spec={"annotations": {"name": "shop.deploying", "labels": {RECORD: TURN}}}))
-    await create(cluster, replicas.spec)
-    assert cluster.service("web").shared_volumes == ["data"]
-
-
-async def test_a_large_stack_adds_no_writer_beside_a_lost_service(cluster):
-    await create(cluster, spec("db"))
-    new = CreateServiceRequest(spec=spec("postgres"))
-    with pytest.raises(FailedPrecondition, match="volume data, as does service db"):
-        await check(cluster, new, stack="shop")
-    await check(cluster, new, update_of(cluster, "db", spec=spec("db")), stack="shop")
-    await check(cluster, new)

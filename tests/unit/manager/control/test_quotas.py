@@ -128,17 +128,6 @@ async def test_above_the_cap_only_a_raise_is_refused(swarm):
     assert (await Users(swarm.store).GetCaller(GetCallerRequest(), None)).reserved.nano_cpus == 5 * CPU
 
 
-async def test_a_client_cannot_waive_its_quota_by_calling_a_change_a_rollback(swarm):
-    await create(swarm, reserving(2))
-    with over(4):
-        await update(swarm, replicas(2), goes_back=True)
-    request = api.CreateServiceRequest(goes_back=True)
-    with over(4):
-        await swarm.do("previews", create_as_requested, request, spec("pr-1_api", reserving(2), "pr-1"))
-    await update(swarm, reserving(1), goes_back=True)
-    assert await used_cpus(swarm) == 1
-
-
 async def test_a_one_off_task_counts_until_it_ends_and_a_debug_task_never(swarm):
     await create(swarm, reserving(1))
     await swarm.cluster.add_task("pr-1_web", 1, "m1")

@@ -4,19 +4,13 @@ import re
 from pathlib import Path
 from types import SimpleNamespace
 
-import pytest
-
 import flota.manager
 from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.notifications.deploys import Deploy, announce
-from flota.manager.controllers.stacks.lock import Followers, locked_by
 from flota.manager.leader.stored_times import AGES, CALENDAR, DISPLAY, EXPIRIES, WAITS, clamp, timestamp_fields
 from flota.manager.store import LocalProposer, Store
 from flota.specs.messages.notifications import DEPLOYED
-from flota.specs.stacks.stack_records import RECORD
-from flota.stacks.records import HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.v1.notifications_pb2 import Notifier
-from flota.v1.objects_pb2 import Config
 from flota.v1.stack_pb2 import StackBatch, StackRun
 from flota.v1.store_pb2 import Object
 from tests.present_release import new_cluster
@@ -65,15 +59,3 @@ async def test_future_timestamps_of_notifiers_and_deploys_are_clamped_to_the_cor
     assert [notice.text for notice in announce(notifier, [Deploy(now + 1, "d", "deployed")], now + 2)] == ["deployed"]
     for meta in (store.stack_runs.get("r").meta, store.stack_batches.get("b").meta):
         assert max(seconds(meta.created_at), seconds(meta.updated_at)) < now + 1
-
-
-@pytest.mark.parametrize("step", [-86400, 86400])
-async def test_an_older_clients_deploy_lock_lasts_one_lease_after_a_clock_step(step):
-    clock = SimpleNamespace(now=lambda: 1.8e9)
-    store = Store(clock)
-    LocalProposer(store)
-    annotations = {"name": record_name("shop", "deploying"), "labels": {RECORD: TURN, HOLDER: "ann"}}
-    await store.update(lambda tx: tx.create(Config(id="c", spec={"annotations": annotations})))
-    store.waits_restart_at = now = clock.now() + step
-    holders = [locked_by(store, "shop", Followers(store, clock), now + later) for later in (1, LEASE_SECONDS + 1)]
-    assert holders == ["ann", ""]
