@@ -162,6 +162,7 @@ nav:
       - internals/overlay.md
       - internals/daemon.md
       - internals/time.md
+      - internals/messages.md
       - internals/releases.md
       - internals/testing.md
       - internals/simulations.md

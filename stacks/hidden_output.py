@@ -1,7 +1,7 @@
 """Hides what a program has printed from users who may not read the logs of its stack.
 
-A worker quotes the output of a failed health check, hook, backup command or restore test at the end of an error. The
-leader copies that error into many texts, which are also stored, so the output is found by the words before it. Pure.
+A worker quotes the output of a failed health check, hook, backup command or restore test in an error. A record has the
+output in a field, which is cleared. A text without a record is cut at the words that precede every output. Pure.
 """
 
 import re
@@ -13,7 +13,10 @@ from google.protobuf.message import Message
 from flota.specs.access.ownership import STACK
 from flota.specs.access.passwords import MASK
 from flota.specs.message_parts import PartFinder
+from flota.specs.messages.diagnostics import BEFORE_OUTPUT
+from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.v1.containers_pb2 import PlainContainer
+from flota.v1.diagnostics_pb2 import Diagnostic
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.local_pb2 import ListLocalTasksResponse
 from flota.v1.objects_pb2 import Config, Service, ServiceRevision, Task
@@ -21,11 +24,12 @@ from flota.v1.problems_pb2 import PastProblem, Problem
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRun, StoredRevision
 from flota.v1.store_pb2 import SwarmEvent
+from flota.v1.types_pb2 import TaskStatus
 
-# The workers of all releases put these words before the output.
-BEFORE_OUTPUT = r"(?:exit code|ended with status) -?\d+: |its last output: "
 _OUTPUT = re.compile(f"({BEFORE_OUTPUT}).+", re.DOTALL)
 _ENCODED = re.compile(BEFORE_OUTPUT.encode())
+# The serialized field without its length and its one character.
+_OUTPUT_TAG = Diagnostic(output="x").SerializeToString()[:-2]
 _CONTAINERS = PartFinder([PlainContainer])
 
 
@@ -35,8 +39,9 @@ def without_output(text: str) -> str:
 
 
 def quotes_output(message: Message) -> bool:
-    """Whether a text in the message may quote output."""
-    return _ENCODED.search(message.SerializeToString()) is not None
+    """Whether a record or a text in the message may quote output."""
+    encoded = message.SerializeToString()
+    return _OUTPUT_TAG in encoded or _ENCODED.search(encoded) is not None
 
 
 def stack_named_by(part: object) -> str | None:
@@ -60,11 +65,15 @@ def stack_named_by(part: object) -> str | None:
 def hide_output(
     message: Message, may_read: Callable[[str], bool], stack_of: Callable[[Any], str | None] = stack_named_by
 ) -> None:
-    """Hide the output in all texts of the message, in place, except in the parts of stacks that `may_read` allows."""
+    """Hide the output in the message, in place, except in the parts of stacks that `may_read` allows."""
     if not quotes_output(message):
         return
     if (stack := stack_of(message)) is not None and may_read(stack):
         return
+    if isinstance(message, TaskStatus) and (record := diagnostic_of_status(message)).output:
+        message.error = record.before_output + MASK
+    elif isinstance(message, Diagnostic):
+        message.ClearField("output")
     for field, value in message.ListFields():
         if isinstance(value, Message):
             hide_output(value, may_read, stack_of)

@@ -7,7 +7,7 @@ Compose file. A user's value and a program's output that a message quotes stay a
 import re
 
 from flota.client.text.lines import LOG_HEADING
-from flota.stacks.hidden_output import BEFORE_OUTPUT
+from flota.specs.messages.diagnostics import BEFORE_OUTPUT
 
 _PRUNE = "the checkbox “Remove what the file no longer names”"
 _PHRASES = {

@@ -34,7 +34,7 @@ from flota.rpc.idempotency import IDEMPOTENCY_KEY
 from flota.rpc.open_streams import Calling, OpenStreams, Subscribe
 from flota.rpc.rate_limits import Rates
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, NEVER_STALE, STALE
-from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trailers, has_trailer, trailers_of
+from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, Trailers, forwarded_trailers, has_trailer, trailers_of
 from flota.specs.networks.node_ports import is_loopback
 from flota.v1.auth_pb2 import Caller as Kind
 
@@ -162,7 +162,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
             limit = time.monotonic() + COMMAND_TIMEOUT
             undecided = counted = False
 
-            async def refuse(code: grpc.StatusCode, words: str, trailers: tuple[tuple[str, str], ...]) -> Any:
+            async def refuse(code: grpc.StatusCode, words: str, trailers: Trailers) -> Any:
                 if undecided and code == grpc.StatusCode.UNAVAILABLE:
                     # An earlier attempt may have been carried out, whatever the result of the last one.
                     words = words if Undecided.perhaps in words else f"{words}. {Undecided.perhaps}"

@@ -8,18 +8,25 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Self
 
+from flota.specs.messages.diagnostics import Diagnostic, Wording
 from flota.specs.messages.error_texts import quoted, shortened
 
 type Path = tuple[str | int, ...]
 
 
-class BadValue(ValueError):
-    """An invalid value; `allowed` describes valid ones."""
+def invalid(field: str, value: object, allowed: Wording) -> Diagnostic:
+    """Return the message that refuses a value. Its name "value" is the value as the text quotes it."""
+    return Diagnostic(f"invalid {field} {quoted(value)}: ", names={"value": quoted(value)}) + allowed
 
-    def __init__(self, value: object, allowed: str) -> None:
+
+class BadValue(ValueError):
+    """An invalid value; `allowed` describes valid ones, and `rule` is its record."""
+
+    def __init__(self, value: object, allowed: Wording) -> None:
         super().__init__(f"{quoted(value)}: {allowed}")
         self.value = value
-        self.allowed = allowed
+        self.allowed = str(allowed)
+        self.rule = Diagnostic.of(allowed)
 
     def of(self, field: str) -> str:
         """Return the full error message for the named field."""
@@ -33,16 +40,17 @@ class SpecError(ValueError):
     "target"). The check of a nested message sets only its part of the path, and `within` adds the rest.
     """
 
-    def __init__(self, path: str | Path, message: str, value: object = None, allowed: str = "") -> None:
+    def __init__(self, path: str | Path, message: Wording, value: object = None, allowed: Wording = "") -> None:
         super().__init__(message)
         self.path: Path = tuple(path.split(".")) if isinstance(path, str) and path else tuple(path)
         self.value = value
-        self.allowed = allowed
+        self.allowed = str(allowed)
+        self.rule = Diagnostic.of(allowed)
 
     @classmethod
-    def of(cls, path: str | Path, field: str, value: object, allowed: str) -> Self:
+    def of(cls, path: str | Path, field: str, value: object, allowed: Wording) -> Self:
         """`field` is a readable name of the field."""
-        return cls(path, f"invalid {shortened(field)} {quoted(value)}: {allowed}", value, allowed)
+        return cls(path, invalid(shortened(field), value, allowed), value, allowed)
 
 
 class NotSupported(SpecError):

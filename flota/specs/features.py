@@ -39,6 +39,8 @@ CREATION_INDEX = Feature(5, "the order of objects by Raft index")
 GO_SLICES = Feature(6, "Go's meaning of the template function slice")
 FIREWALL_DECIDES = Feature(13, "a final list of the ports that bypass firewalls")
 
+RECORDED_OUTPUT = Feature(14, "a program's output in the record of an error")
+
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:
     """Whether all managers of a cluster, or one node, understand the feature. False before a cluster exists."""

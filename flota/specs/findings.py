@@ -1,9 +1,11 @@
 """Findings: the consequences of a change that its author may not expect. Pure."""
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from enum import IntEnum
 from typing import Any
 
+from flota.specs.messages.diagnostics import Diagnostic, Wording
 from flota.v1 import findings_pb2 as api
 
 # Fewer findings of one kind are shown separately, each with its own line number.
@@ -45,13 +47,15 @@ class Finding(str):
     summary: str
     item: str
     code: str
+    # The text and the remedy as a record.
+    diagnostic: Diagnostic
 
     def __new__(
         cls,
-        text: str,
+        text: Wording,
         severity: Severity = Severity.WARNING,
         *,
-        remedy: str = "",
+        remedy: Wording = "",
         file: str = "",
         line: int = 0,
         service: str = "",
@@ -59,15 +63,20 @@ class Finding(str):
         summary: str = "",
         item: str = "",
         code: str = "",
+        diagnostic: Diagnostic | None = None,
     ) -> Finding:
         location = f"{file}:{line}" if file and line else file
         subject = f"service {service}" if service else ""
-        message = f"{text}; {remedy}" if remedy else text
-        finding = super().__new__(cls, ": ".join(filter(None, (location, subject, message))))
+        message = Diagnostic.of(text) + "; " + remedy if remedy else Diagnostic.of(text)
+        # A given record has the steps of a text and a remedy that have become strings, unless those were changed.
+        if diagnostic is not None and str(diagnostic) == str(message):
+            message = diagnostic
+        finding = super().__new__(cls, ": ".join(filter(None, (location, subject, str(message)))))
         vars(finding).update(
-            text=text, severity=severity, remedy=remedy, file=file, line=line, service=service, key=key
+            text=str(text), severity=severity, remedy=str(remedy), file=file, line=line, service=service, key=key
         )
         finding.summary, finding.item, finding.code = summary, item, code
+        finding.diagnostic = replace(message, code=code)
         return finding
 
     @classmethod
@@ -100,6 +109,7 @@ class Finding(str):
             summary=message.summary,
             item=message.item,
             code=message.code,
+            diagnostic=Diagnostic.from_message(message.diagnostic),
         )
 
     def to_message(self) -> api.Finding:
@@ -112,6 +122,7 @@ class Finding(str):
             summary=self.summary,
             item=self.item,
             code=self.code,
+            diagnostic=self.diagnostic.for_any_release(),
         )
 
 
@@ -139,7 +150,8 @@ def _merged(alike: list[Finding]) -> Finding:
     entries = (" in ".join(filter(None, (finding.item, finding.service))) for finding in alike)
     listed = ", ".join(dict.fromkeys(entries))
     text = f"{first.summary}: {listed}" if first.summary else f"each of the services {listed}: {first.text}"
-    return Finding(text, first.severity, remedy=first.remedy, file=first.file, line=first.line, code=first.code)
+    record = replace(first.diagnostic, text=text + first.diagnostic.text.removeprefix(first.text))
+    return first.but(text=text, diagnostic=record, service="", key="", summary="", item="")
 
 
 def to_message(findings: Iterable[Finding]) -> api.Findings:

@@ -15,6 +15,7 @@ from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
 from flota.specs.errors import SpecError
+from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.recovery import is_isolated
 from flota.specs.rules.git_sync import check_follow
 from flota.v1 import following_pb2 as api
@@ -32,7 +33,7 @@ class GitSync(ControlBase):
         try:
             check_follow(spec)
         except SpecError as error:
-            raise InvalidArgument(str(error)) from None
+            raise InvalidArgument(diagnostic_of(error)) from None
         if request.env_file_values not in api.EnvFileValues.values():
             raise InvalidArgument.of("env_file_values", request.env_file_values, "allowed are COMMITTED and ALL")
         self._check_not_isolated()

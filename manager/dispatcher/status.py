@@ -17,7 +17,7 @@ from flota.manager.clocks.clock import Clock, seconds, timestamp
 from flota.manager.dispatcher.metrics import COMMIT, START, UPDATES
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.reports.confirmations import is_asked, note_answer
-from flota.manager.reports.task_status import note_download, note_start
+from flota.manager.reports.task_status import complete_diagnostic, note_download, note_start
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, Transaction
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, Unavailable
 from flota.specs.rollout.lifecycle import predates_boot
@@ -197,6 +197,7 @@ class StatusWriter:
             if status.state == TaskState.TASK_STATE_SHUTDOWN:
                 status.state = TaskState.TASK_STATE_REJECTED
         status.message, status.error = _short(status.message), _short(status.error)
+        complete_diagnostic(status, self._store.cluster)
         status.applied_at.CopyFrom(timestamp(now))
         status.applied_by = self._applied_by
         status.boot_id = node.description.boot_id if node is not None else ""

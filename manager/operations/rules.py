@@ -5,6 +5,7 @@ from functools import wraps
 
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.errors import NotSupported, SpecError
+from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.networks import subnets
 from flota.specs.rules import cluster, container, files, images, names, network, service
 from flota.specs.services.schedules import misread_schedule
@@ -18,9 +19,9 @@ def _refusing[**P](check: Callable[P, None]) -> Callable[P, None]:
         try:
             check(*arguments, **options)
         except NotSupported as error:
-            raise Unsupported(str(error)) from None
+            raise Unsupported(diagnostic_of(error)) from None
         except SpecError as error:
-            raise InvalidArgument(str(error)) from None
+            raise InvalidArgument(diagnostic_of(error)) from None
 
     return checked
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Finding, Subject, View
-from flota.specs.messages.fixes import Fix
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Node, NodeCondition, Service
 from flota.v1.types_pb2 import NodeState
@@ -36,7 +36,7 @@ def by_service(view: View, code: str) -> list[tuple[Service, list[Report]]]:
 
 
 def finding(
-    code: Code, obj: Subject | Node | Service, reports: Sequence[Report], text: str, fix: Fix | str, cause: str = ""
+    code: Code, obj: Subject | Node | Service, reports: Sequence[Report], text: str, fix: Wording, cause: str = ""
 ) -> Finding:
     """Build the problem for `reports`. It is undecided while no reporting node is READY, as after a leader change."""
     if all(one.node.status.state != NodeState.NODE_STATE_READY for one in reports):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.v1.backups_pb2 import RunTestRequest
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import RestoreTest, Task
@@ -123,7 +124,8 @@ class Trial:
                 await asyncio.wait([exit], timeout=_POLL_INTERVAL)
             if exit.done():
                 how = exit.result().describe().removeprefix("task: ") or "exit code 0"
-                raise ContainerError(f"the service ended with {how}{await asyncio.to_thread(self._last_log_line)}")
+                output = await asyncio.to_thread(self._last_log_line)
+                raise ContainerError(Diagnostic(f"the service ended with {how}", output=output))
             return checks.result()
         finally:
             await cancel(checks, exit)
@@ -181,5 +183,5 @@ class Trial:
             log.seek(max(0, log.seek(0, 2) - _LOG_TAIL))
             entries = filter(None, map(Parser().entry, log.read().splitlines()))
             if lines := [text for entry in entries if (text := entry.data.decode(errors="replace").strip())]:
-                return f"; its last output: {' | '.join(lines[-3:])[-_MAX_LOG_LINE:]}"
+                return " | ".join(lines[-3:])[-_MAX_LOG_LINE:]
         return ""

@@ -13,6 +13,7 @@ from typing import Any
 import structlog
 
 from flota.base.background import cancel, to_the_end
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.specs.services.hooks import runs_hooks
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import Hook
@@ -116,7 +117,7 @@ async def run_commands(kind: str, task: Task, containers: Containers, limit: flo
             raise HookFailed(f"hook {number} of {kind} failed: {error}") from None
         if done.code:
             last = "".join(done.output.splitlines()[-1:])[:_MAX_OUTPUT]
-            raise HookFailed(f"hook {number} of {kind} failed: exit code {done.code}{f': {last}' if last else ''}")
+            raise HookFailed(Diagnostic(f"hook {number} of {kind} failed: exit code {done.code}", output=last))
 
 
 async def _while_it_lives[T](task_id: str, containers: Containers, work: Coroutine[Any, Any, T]) -> T:

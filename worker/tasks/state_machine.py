@@ -11,6 +11,7 @@ temporary fault the step is retried. Semantics: SwarmKit's agent/exec/controller
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from flota.specs.messages.diagnostics import Wording
 from flota.v1.types_pb2 import TaskState, TaskStatus
 from flota.worker.runtime.container import Exit
 
@@ -76,7 +77,7 @@ class Outcome:
 
     state: State
     message: str
-    error: str = ""
+    error: Wording = ""
     exit: Exit | None = None
     # See TaskStatus.lost.
     lost: bool = False

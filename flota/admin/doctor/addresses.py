@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from flota.admin.doctor.finding import Finding, failure, ok, warning
+from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.specs.networks.ip_versions import mismatch
 from flota.specs.nodes.node_names import node_name
 lazy from flota.v1.checks_pb2 import NetworkReport
@@ -10,7 +10,7 @@ lazy from flota.v1.local_pb2 import InfoResponse
 lazy from flota.v1.objects_pb2 import Network, Node
 
 
-def own_address(info: InfoResponse) -> Iterator[Finding]:
+def own_address(info: InfoResponse) -> Iterator[CheckResult]:
     """Check that this node has the addresses that it advertises, and that the managers know them."""
     for fault in info.address_faults:
         yield failure("address", fault.cause, fault.remedy)
@@ -18,7 +18,7 @@ def own_address(info: InfoResponse) -> Iterator[Finding]:
         yield ok("address", f"{info.node_address}, as the managers know it")
 
 
-def mixed_versions(nodes: Iterable[Node]) -> Iterator[Finding]:
+def mixed_versions(nodes: Iterable[Node]) -> Iterator[CheckResult]:
     """Report nodes whose overlay traffic uses a different IP version than the other nodes."""
     if found := mismatch(nodes):
         yield failure("address", found.cause, found.remedy)
@@ -26,7 +26,7 @@ def mixed_versions(nodes: Iterable[Node]) -> Iterator[Finding]:
 
 def without_ipv6(
     nodes: Iterable[Node], networks: Iterable[Network], reports: Sequence[NetworkReport]
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     """Report IPv6 networks that are IPv4-only on some nodes.
 
     For the ingress network, only nodes with an IPv6 data path address are reported.

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from flota.admin.doctor.finding import Finding, failure, ok, untried, warning
 from flota.admin.doctor.network import Names
+from flota.admin.doctor.result import CheckResult, failure, ok, untried, warning
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.networks.node_reach import TUNNEL_DEVICES, TUNNEL_PORT, is_tunnel_address
 from flota.specs.routing.reverse_proxy import THE_DOOR
@@ -16,7 +16,9 @@ _LATE = "check the load of that machine, and run this command again"
 _NAT = "behind NAT a node must advertise its public address (--advertise-addr)"
 
 
-def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cut: bool = False) -> Iterator[Finding]:
+def trials(
+    reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cut: bool = False
+) -> Iterator[CheckResult]:
     """Evaluate the probes between each pair of nodes, over plain and encrypted test networks.
 
     `encrypts`: the swarm has an encrypted network. `is_cut`: some nodes lack required tunnels and may send no probes.
@@ -83,7 +85,7 @@ def without_filtered_pings(reports: Iterable[NetworkReport]) -> Iterator[Network
         yield NetworkReport(node_id=report.node_id, ways=ways)
 
 
-def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
+def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[CheckResult]:
     """Evaluate the probes of published ports and reverse proxy ports, each sent from another node."""
     listed = [(report.node_id, port) for report in reports for port in report.ports]
     tried = [(node_id, port) for node_id, port in listed if not port.untried]

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-from flota.admin.doctor.finding import Finding, failure, ok, warning
 from flota.admin.doctor.machine import Machine
+from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.networks.node_addresses import node_address
 from flota.specs.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
@@ -29,13 +29,13 @@ _DROP_VERDICTS = {"drop", "reject"}
 _MANAGED = {("ip", "filter"), ("ip6", "filter"), ("inet", "firewalld"), ("ip", "firewalld"), ("ip6", "firewalld")}
 
 
-def firewall(machine: Machine) -> Iterator[Finding]:
+def firewall(machine: Machine) -> Iterator[CheckResult]:
     """Run all firewall checks."""
     found = [*_forwarding(machine), *_custom_nftables(machine), *_ufw(machine), *_firewalld(machine)]
     yield from found or [ok(_AREA, "no rules block networks or other nodes")]
 
 
-def _forwarding(machine: Machine) -> Iterator[Finding]:
+def _forwarding(machine: Machine) -> Iterator[CheckResult]:
     """Check the iptables FORWARD chain, for the nft and legacy backends and both IP versions."""
     for program in ("iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy"):
         if program.endswith("legacy") and "filter" not in machine.read(
@@ -66,7 +66,7 @@ def _nft_objects(machine: Machine, kind: str, *what: str) -> list[dict[str, Any]
     return []
 
 
-def _custom_nftables(machine: Machine) -> Iterator[Finding]:
+def _custom_nftables(machine: Machine) -> Iterator[CheckResult]:
     """Report hand-written nftables chains that drop forwarded or tunnel packets and have no rule for flota."""
     hooks = ("forward", "input") if _has_tunnels(machine) else ("forward",)
     for chain in _nft_objects(machine, "chain", "chains"):
@@ -100,7 +100,7 @@ def _nft(script: str) -> str:
     return f"nft {shell_words(script)} (and the same in /etc/nftables.conf)"
 
 
-def _ufw(machine: Machine) -> Iterator[Finding]:
+def _ufw(machine: Machine) -> Iterator[CheckResult]:
     """Report the ports that other nodes need and ufw blocks."""
     program, chain = ("ip6tables", "ufw6-user-input") if _ip_version(machine) == 6 else ("iptables", "ufw-user-input")
     status, listing = machine.run([program, "-S"])
@@ -128,7 +128,7 @@ def _lets_in(rule: str, port: int, protocol: str) -> bool:
     )
 
 
-def _firewalld(machine: Machine) -> Iterator[Finding]:
+def _firewalld(machine: Machine) -> Iterator[CheckResult]:
     """Report the ports that other nodes need and firewalld blocks, in the zone of the advertised interface."""
     if machine.run(["firewall-cmd", "--state"])[0]:
         return

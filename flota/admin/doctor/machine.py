@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from flota.admin.doctor.finding import Finding, failure, ok, warning
+from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.base.files.file_systems import file_systems
 from flota.base.processes import blocking_programs
 from flota.base.processes.port_holders import holder
@@ -81,15 +81,15 @@ def _clock_is_synchronised() -> bool:
     return int(ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512))) != _TIME_ERROR
 
 
-def checks(machine: Machine) -> list[Finding]:
+def checks(machine: Machine) -> list[CheckResult]:
     """All checks, in the order of the report."""
-    found: list[Finding] = []
+    found: list[CheckResult] = []
     for check in (versions, kernel, control_groups, disk, memory, clock, ports):
         found += check(machine)
     return found
 
 
-def versions(machine: Machine) -> Iterator[Finding]:
+def versions(machine: Machine) -> Iterator[CheckResult]:
     """Check the versions of Python and of the programs that flota uses for containers and networks."""
     python = ".".join(map(str, sys.version_info[:3]))
     yield ok("versions", f"Python {python}")
@@ -157,7 +157,7 @@ _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
 )
 
 
-def kernel(machine: Machine) -> Iterator[Finding]:
+def kernel(machine: Machine) -> Iterator[CheckResult]:
     """Kernel features for containers and overlay networks."""
     release = machine.read("/proc/sys/kernel/osrelease").strip()
     fine: list[str] = []
@@ -193,7 +193,7 @@ def kernel(machine: Machine) -> Iterator[Finding]:
     yield ok("kernel", f"{release}: {', '.join(fine)}")
 
 
-def control_groups(machine: Machine) -> Iterator[Finding]:
+def control_groups(machine: Machine) -> Iterator[CheckResult]:
     """Check for cgroup v2, or v1, with the controllers that resource limits need."""
     unified = machine.read("/sys/fs/cgroup/cgroup.controllers").split()
     if unified:
@@ -214,7 +214,7 @@ def control_groups(machine: Machine) -> Iterator[Finding]:
         yield ok("cgroups", word)
 
 
-def disk(machine: Machine) -> Iterator[Finding]:
+def disk(machine: Machine) -> Iterator[CheckResult]:
     """Free space, inodes, and fsync latency: every change of the swarm waits for an fsync."""
     folder = machine.state
     while not folder.exists() and folder != folder.parent:
@@ -225,7 +225,7 @@ def disk(machine: Machine) -> Iterator[Finding]:
     yield from _sync_time(folder)
 
 
-def _free_space(folder: Path) -> Iterator[Finding]:
+def _free_space(folder: Path) -> Iterator[CheckResult]:
     try:
         usage = shutil.disk_usage(folder)
         nodes = os.statvfs(folder)
@@ -248,7 +248,7 @@ def _free_space(folder: Path) -> Iterator[Finding]:
         )
 
 
-def _sync_time(folder: Path) -> Iterator[Finding]:
+def _sync_time(folder: Path) -> Iterator[CheckResult]:
     path = folder / f".flota-doctor-{os.getpid()}"
     times = []
     try:
@@ -273,7 +273,7 @@ def _sync_time(folder: Path) -> Iterator[Finding]:
         yield ok("disk", summary)
 
 
-def memory(machine: Machine) -> Iterator[Finding]:
+def memory(machine: Machine) -> Iterator[CheckResult]:
     """Check the available memory."""
     found = dict(re.findall(r"^(\w+):\s+(\d+) kB", machine.read("/proc/meminfo"), re.MULTILINE))
     total, available = int(found.get("MemTotal", 0)) << 10, int(found.get("MemAvailable", 0)) << 10
@@ -288,7 +288,7 @@ def memory(machine: Machine) -> Iterator[Finding]:
         yield ok("memory", summary)
 
 
-def clock(machine: Machine) -> Iterator[Finding]:
+def clock(machine: Machine) -> Iterator[CheckResult]:
     """Check that the clock is synchronized: certificates and logs need the correct time."""
     now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     if machine.synchronised():
@@ -297,7 +297,7 @@ def clock(machine: Machine) -> Iterator[Finding]:
         yield warning("clock", f"{now}, not synchronized", "apt-get install chrony, or timedatectl set-ntp true")
 
 
-def ports(machine: Machine) -> Iterator[Finding]:
+def ports(machine: Machine) -> Iterator[CheckResult]:
     """Whether flota's ports are free; checked only while no node runs here."""
     if machine.in_swarm:
         return

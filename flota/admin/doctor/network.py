@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from flota.admin.doctor.finding import Finding, failure, ok, warning
+from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.base.deadlines import RoundTrip
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.v1.checks_pb2 import CheckedWay, NetworkReport
@@ -33,7 +33,7 @@ class Names:
         return self.nodes.get(node_id, node_id)
 
 
-def ways(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
+def ways(reports: Iterable[NetworkReport], names: Names) -> Iterator[CheckResult]:
     """Evaluate the underlay connectivity between each pair of nodes. A pair that works both ways gets one line."""
     found = {(report.node_id, way.node_id): way for report in reports for way in report.ways}
     reported: set[tuple[str, str]] = set()
@@ -62,7 +62,7 @@ def _works(way: CheckedWay) -> bool:
     return bool(way.round_trip_seconds) and way.passes >= way.mtu and not way.rejected_ports and not way.error
 
 
-def _way(area: str, way: CheckedWay) -> Iterator[Finding]:
+def _way(area: str, way: CheckedWay) -> Iterator[CheckResult]:
     if way.error:
         yield failure(area, f"{way.address}: {way.error}", "the worker must be root on its node")
         return
@@ -83,7 +83,7 @@ def _way(area: str, way: CheckedWay) -> Iterator[Finding]:
         yield failure(area, f"UDP {port} is rejected on the way to {way.address}", f"let UDP {port} through")
 
 
-def tunnels(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
+def tunnels(reports: Iterable[NetworkReport], names: Names) -> Iterator[CheckResult]:
     """Check the WireGuard handshakes between nodes that share encrypted networks."""
     for report in reports:
         for tunnel in report.tunnels:
@@ -101,7 +101,7 @@ def tunnels(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]
             )
 
 
-def paths(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
+def paths(reports: Iterable[NetworkReport], names: Names) -> Iterator[CheckResult]:
     """Check that tasks reach each other over their networks, using one task per node and network."""
     fine: dict[str, int] = {}
     for report in reports:
@@ -124,7 +124,7 @@ def paths(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
             )
 
 
-def addresses(use: Iterable[NetworkUse], names: Names) -> Iterator[Finding]:
+def addresses(use: Iterable[NetworkUse], names: Names) -> Iterator[CheckResult]:
     """Networks that have (almost) run out of addresses."""
     for one in use:
         area = f"network {names.networks.get(one.network_id, one.network_id)}"
@@ -138,7 +138,7 @@ def addresses(use: Iterable[NetworkUse], names: Names) -> Iterator[Finding]:
             yield ok(area, f"{one.used} of {one.size} addresses are in use")
 
 
-def clocks(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
+def clocks(reports: Iterable[NetworkReport], names: Names) -> Iterator[CheckResult]:
     """Each node's clock compared with the leader's."""
     checked = list(reports)
     ahead = {names.node(report.node_id): report.clock_ahead_seconds for report in checked}
@@ -169,7 +169,7 @@ def in_service(tasks: Iterable[Task], nodes: Iterable[Node]) -> list[Task]:
     return [task for task in tasks if task.node_id not in down]
 
 
-def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: Names) -> Iterator[Finding]:
+def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: Names) -> Iterator[CheckResult]:
     """Whether DNS gives tasks the right addresses for their own service, on every node."""
     known = {task.id: task for task in tasks}
     right: dict[str, int] = {}
@@ -202,7 +202,7 @@ def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: 
         yield ok(f"names of {service}", f"tasks.{service} is correct on {count} {'node' if count == 1 else 'nodes'}")
 
 
-def unchecked_nodes(nodes: Iterable[Node], reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
+def unchecked_nodes(nodes: Iterable[Node], reports: Iterable[NetworkReport], names: Names) -> Iterator[CheckResult]:
     """Nodes that could not run the checks."""
     for node in nodes:
         if node.status.state == NodeState.NODE_STATE_DOWN:
@@ -214,7 +214,7 @@ def unchecked_nodes(nodes: Iterable[Node], reports: Iterable[NetworkReport], nam
             )
 
 
-def encryption(nodes: Iterable[Node], encrypted: bool, names: Names) -> Iterator[Finding]:
+def encryption(nodes: Iterable[Node], encrypted: bool, names: Names) -> Iterator[CheckResult]:
     """Nodes without WireGuard, if there are encrypted networks."""
     without = sorted(names.node(node.id) for node in nodes if encrypted and not node.description.wireguard)
     if without:

@@ -9,9 +9,9 @@ import grpc
 
 from flota.admin.doctor import connectivity, network, subnets
 from flota.admin.doctor.addresses import mixed_versions, without_ipv6
-from flota.admin.doctor.finding import Finding, failure, ok, warning
 from flota.admin.doctor.node_tunnels import node_tunnels
 from flota.admin.doctor.problems import finding_of
+from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.client.session import failure_of
 from flota.specs.networks.network_options import is_encrypted
 from flota.specs.networks.node_reach import data_path_of, tunnel_address_of
@@ -33,16 +33,16 @@ _JOIN_CHECK_LIMIT = 30.0
 
 
 class _Checked(NamedTuple):
-    of_nodes: list[Finding]
-    of_tasks: list[Finding]
+    of_nodes: list[CheckResult]
+    of_tasks: list[CheckResult]
 
 
-async def of_all_nodes(session: Session) -> list[Finding]:
+async def of_all_nodes(session: Session) -> list[CheckResult]:
     """Return the findings for all nodes. Needs a manager. Raises gRPC's error."""
     return await _confirmed(_check_all, session)
 
 
-async def _confirmed(check: Callable[[Session], Awaitable[_Checked]], session: Session) -> list[Finding]:
+async def _confirmed(check: Callable[[Session], Awaitable[_Checked]], session: Session) -> list[CheckResult]:
     """Run `check`. Retry if it finds task problems but no node-level failure that would explain them."""
     for _ in range(_ATTEMPTS - 1):
         found = await check(session)
@@ -55,7 +55,7 @@ async def _confirmed(check: Callable[[Session], Awaitable[_Checked]], session: S
     return [*found.of_nodes, *found.of_tasks]
 
 
-async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
+async def summary(session: Session, *, is_manager: bool) -> list[CheckResult]:
     """Return the problems found, or one summary line. A manager checks all nodes; a worker checks only itself."""
     try:
         found = await (of_all_nodes(session) if is_manager else _confirmed(_of_this_node, session))
@@ -77,12 +77,12 @@ async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
     ]
 
 
-def _notable(found: Sequence[Finding]) -> list[Finding]:
+def _notable(found: Sequence[CheckResult]) -> list[CheckResult]:
     open_ones = (one for one in found if one.verdict != "ok" or not one.tried or one.is_notable)
     return [replace(one, area=_AREA, what=f"{one.area}: {one.what}") for one in open_ones]
 
 
-async def _from_the_store(session: Session) -> list[Finding]:
+async def _from_the_store(session: Session) -> list[CheckResult]:
     """Return the findings that need only stored state, for viewers, who may not run probes."""
     try:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
@@ -94,7 +94,7 @@ async def _from_the_store(session: Session) -> list[Finding]:
     return [*subnets.subnets(cluster, networks, nodes, tasks), *node_tunnels(nodes, cluster.spec.node_tunnels)]
 
 
-async def local_networks(session: Session) -> list[Finding]:
+async def local_networks(session: Session) -> list[CheckResult]:
     """Check this node's local networks and its distance, also outside a swarm. An unreachable worker is a failure."""
     try:
         status = await session.agent.Status(AgentStatusRequest(with_address_ranges=True), timeout=_LIST_LIMIT)
@@ -144,7 +144,9 @@ async def _of_this_node(session: Session) -> _Checked:
     return _Checked(of_nodes, list(connectivity.ports(polled, names)))
 
 
-def between_nodes(polled: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool) -> list[Finding]:
+def between_nodes(
+    polled: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool
+) -> list[CheckResult]:
     """Evaluate the underlay paths between nodes and the test networks over them."""
     return [
         *network.ways(connectivity.without_filtered_pings(polled), names),

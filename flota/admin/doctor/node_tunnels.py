@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from flota.admin.doctor.finding import Finding, failure, warning
+from flota.admin.doctor.result import CheckResult, failure, warning
 from flota.specs.networks.node_reach import (
     TUNNEL_PORT,
     data_path_of,
@@ -20,7 +20,7 @@ from flota.v1.types_pb2 import NodeState, NodeTunnels
 _TURN_ON = f"let UDP {TUNNEL_PORT} through between nodes, then flota swarm update --node-tunnels"
 
 
-def node_tunnels(nodes: Sequence[Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
+def node_tunnels(nodes: Sequence[Node], policy: NodeTunnels.ValueType) -> Iterator[CheckResult]:
     """Report tunnels that are down, nodes that cannot have tunnels, and a swarm that should enable them."""
     up = {node.id: node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
     if len(up) < 2 or all(is_plain(node, policy) for node in up.values()):
@@ -28,13 +28,13 @@ def node_tunnels(nodes: Sequence[Node], policy: NodeTunnels.ValueType) -> Iterat
     yield from _with_tunnels(up, policy) if has_tunnels(policy) else _without_tunnels(up, policy)
 
 
-def cut_off(nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
+def cut_off(nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> Iterator[CheckResult]:
     """Nodes that lack the required tunnels."""
     for cut in cuts(nodes, policy):
         yield failure("tunnels", cut.cause, cut.remedy)
 
 
-def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
+def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[CheckResult]:
     """Warn about nodes that may need tunnels, in a swarm that has tunnels turned off.
 
     NAT is only a warning, because a route may bypass it. Without such a route, the network probes report a failure.
@@ -50,7 +50,7 @@ def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> I
         )
 
 
-def _with_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
+def _with_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[CheckResult]:
     is_required = requires_tunnels(policy)
     yield from cut_off(up.values(), policy)
     for node in up.values():

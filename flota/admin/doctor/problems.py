@@ -1,6 +1,6 @@
 """Shows the leader's list of problems as findings of `doctor`."""
 
-from flota.admin.doctor.finding import Finding, Verdict, ok
+from flota.admin.doctor.result import CheckResult, Verdict, ok
 from flota.client.problems import list_problems
 from flota.specs.messages.problems import FIREWALL_BYPASSED_CODE, FIREWALL_CLOSED_CODE, is_advice, severity_word
 from flota.specs.nodes.node_names import node_name
@@ -24,7 +24,7 @@ _AREAS = {
 }
 
 
-async def swarm_problems(session: Session) -> list[Finding]:
+async def swarm_problems(session: Session) -> list[CheckResult]:
     """Return findings for the nodes, the managers and each listed problem. Raises gRPC's error."""
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
     managers = [node.manager_status for node in nodes if node.role == NodeRole.NODE_ROLE_MANAGER]
@@ -39,11 +39,11 @@ async def swarm_problems(session: Session) -> list[Finding]:
     return [*found, *map(finding_of, await list_problems(session))]
 
 
-def finding_of(problem: Problem) -> Finding:
+def finding_of(problem: Problem) -> CheckResult:
     area = _AREAS.get(problem.code.partition("-")[0], problem.topic)
     acknowledged = acknowledgement_line(problem)
     text = f"{problem.text} ({acknowledged})" if acknowledged else problem.text
-    return Finding(area, _verdict(problem), text, problem.fix, code=problem.code)
+    return CheckResult(area, _verdict(problem), text, problem.fix, code=problem.code)
 
 
 def _verdict(problem: Problem) -> Verdict:

@@ -2,7 +2,7 @@
 
 import click
 
-from flota.admin.doctor.finding import Finding
+from flota.admin.doctor.result import CheckResult
 from flota.terminal.output.screen import echo, is_for_people
 lazy from flota.terminal.output.colours import painted
 lazy from flota.terminal.output.objects import print_data
@@ -11,7 +11,7 @@ lazy from flota.terminal.output.wrapping import remedy_lines
 _SIGNS = {"ok": ("✓", "green"), "warning": ("!", "yellow"), "failure": ("✗", "red")}
 
 
-def report(found: list[Finding], form: str | None) -> None:
+def report(found: list[CheckResult], form: str | None) -> None:
     """Print the findings as text, or as data in the format `form`. Exits with status 1 if any is a failure."""
     if form is not None:
         rows = [
@@ -28,7 +28,7 @@ def report(found: list[Finding], form: str | None) -> None:
         raise click.exceptions.Exit(1)
 
 
-def _lines(found: list[Finding]) -> list[str]:
+def _lines(found: list[CheckResult]) -> list[str]:
     width = max((len(each.area) for each in found), default=0)
     lines = []
     for each in found:

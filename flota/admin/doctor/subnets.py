@@ -2,7 +2,7 @@
 
 from collections.abc import Container, Iterable, Iterator, Sequence
 
-from flota.admin.doctor.finding import Finding, failure, ok, warning
+from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.specs.messages.problems import SUBNET_CONFLICT_CODE
 from flota.specs.networks.address_ranges import parsed, ranges_of
 from flota.specs.networks.network_options import is_in_lan
@@ -17,7 +17,7 @@ AREA = "subnets"
 
 def subnets(
     cluster: Cluster, networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequence[Task]
-) -> list[Finding]:
+) -> list[CheckResult]:
     """Report subnet collisions, and tasks that still have a colliding address from before a renumbering."""
     ranges = {node_name(node): ranges_of(node) for node in nodes}
     found = []
@@ -32,14 +32,14 @@ def subnets(
     return found
 
 
-def collision(cause: str, remedy: str, is_movable: bool) -> Finding:
+def collision(cause: str, remedy: str, is_movable: bool) -> CheckResult:
     """Return the finding for a collision. A user-chosen subnet gets only a warning: it may overlap on purpose."""
-    return Finding(AREA, "failure" if is_movable else "warning", cause, remedy, code=SUBNET_CONFLICT_CODE)
+    return CheckResult(AREA, "failure" if is_movable else "warning", cause, remedy, code=SUBNET_CONFLICT_CODE)
 
 
 def of_this_node(
     networks: Iterable[Network], address_ranges: Iterable[str], used: Container[str], misplaced: Container[str] = ()
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     """Report local networks that collide with this node's addresses and routes, or that are in `misplaced`.
 
     `misplaced` has the IDs of networks that are outside the swarm's pool, or collide with another node or network.
@@ -68,7 +68,7 @@ def of_this_node(
         )
 
 
-def _left_behind(networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequence[Task]) -> Iterator[Finding]:
+def _left_behind(networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequence[Task]) -> Iterator[CheckResult]:
     ranges = {each for node in nodes for each in ranges_of(node)}
     own = {address for node in nodes for address in (node.status.address, node.description.data_path_address)}
     for network in networks:

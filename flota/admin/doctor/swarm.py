@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.admin.doctor.addresses import own_address
-from flota.admin.doctor.finding import Finding, failure, ok, warning
+from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.specs.messages.problems import RESTORE_QUORUM
 lazy from flota.rpc.auth import x509_facts
 lazy from flota.rpc.auth.identity import Identity
@@ -25,7 +25,7 @@ def only_here(address: str) -> bool:
     return address.startswith(("127.", "[::1]:", "localhost:"))
 
 
-def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
+def node(info: InfoResponse, client_version: str) -> Iterator[CheckResult]:
     """Check the daemon and this node's swarm membership."""
     if info.version != client_version:
         yield warning(
@@ -55,7 +55,7 @@ def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
             yield failure("swarm", info.error or "joining or connecting", "journalctl -u flota says more")
 
 
-def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
+def certificate(directory: Path, now: datetime.datetime) -> Iterator[CheckResult]:
     """Check that this node's certificate is valid and is being renewed on time."""
     try:
         mine = Identity(directory)
@@ -78,11 +78,11 @@ def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
         yield ok("certificate", validity)
 
 
-async def managers_reached(addresses: Iterable[str]) -> list[Finding]:
+async def managers_reached(addresses: Iterable[str]) -> list[CheckResult]:
     """Check that every manager is reachable from this node."""
     listed = sorted(set(addresses))
 
-    async def reach(address: str) -> Finding | None:
+    async def reach(address: str) -> CheckResult | None:
         host, _, port = address.rpartition(":")
         try:
             async with asyncio.timeout(_REACH_SECONDS):

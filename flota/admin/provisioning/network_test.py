@@ -9,10 +9,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from flota.admin.doctor.finding import Finding, failure
 from flota.admin.doctor.network import Names, unchecked_nodes
 from flota.admin.doctor.network_checks import between_nodes
 from flota.admin.doctor.node_tunnels import cut_off
+from flota.admin.doctor.result import CheckResult, failure
 from flota.admin.provisioning import firewall_rules
 from flota.admin.provisioning.addresses import own_addresses
 from flota.admin.provisioning.checks import MANAGER_PORT
@@ -123,7 +123,7 @@ async def check_network(session: Session, added: Collection[str]) -> tuple[list[
     return failures, set()
 
 
-def _untested(reports: Sequence[NetworkReport], added: Collection[str], names: Names) -> Iterator[Finding]:
+def _untested(reports: Sequence[NetworkReport], added: Collection[str], names: Names) -> Iterator[CheckResult]:
     """Report a failure for each added node that sent no probes because the node, or all its peers, timed out."""
     late = ", ".join(sorted(names.node(one.node_id) for one in reports if one.was_late))
     for report in reports:

@@ -14,11 +14,11 @@ from flota.client.connection.daemon_advice import how_to_start
 from flota.client.session import failure_of
 from flota.terminal.session import Session, with_session
 lazy from flota.admin.doctor import machine, network_checks, swarm
-lazy from flota.admin.doctor.finding import Finding, failure, warning
 lazy from flota.admin.doctor.firewall import firewall
 lazy from flota.admin.doctor.machine import Machine, checks
 lazy from flota.admin.doctor.problems import swarm_problems
 lazy from flota.admin.doctor.report import report
+lazy from flota.admin.doctor.result import CheckResult, failure, warning
 lazy from flota.specs.messages.problems import RESTORE_QUORUM
 lazy from flota.specs.networks.node_addresses import node_address
 lazy from flota.specs.networks.node_reach import data_path_of
@@ -43,18 +43,18 @@ async def doctor(session: Session, form: str | None) -> None:
     report(_without_repeats(await _findings(session)), form)
 
 
-def _without_repeats(findings: list[Finding]) -> list[Finding]:
+def _without_repeats(findings: list[CheckResult]) -> list[CheckResult]:
     """Omit the swarm's problems that a later check has found too, and has printed with its area in front."""
     checked = {(finding.code, finding.what.partition(": ")[2]) for finding in findings if finding.code}
     return [finding for finding in findings if (finding.code, finding.what) not in checked]
 
 
-async def _findings(session: Session) -> list[Finding]:
+async def _findings(session: Session) -> list[CheckResult]:
     if session.elsewhere:
         unchecked = warning("machine", "only the swarm is checked from here", "run flota doctor on each node, too")
         return [unchecked, *await swarm_problems(session), *await network_checks.summary(session, is_manager=True)]
     here = machine.Machine()
-    own: list[Finding] = []
+    own: list[CheckResult] = []
     try:
         info = await session.local.Info(InfoRequest())
     except grpc.aio.AioRpcError as error:
@@ -81,5 +81,5 @@ async def _findings(session: Session) -> list[Finding]:
     return [*await asyncio.to_thread(_machine, here), *own]
 
 
-def _machine(here: Machine) -> list[Finding]:
+def _machine(here: Machine) -> list[CheckResult]:
     return [*checks(here), *firewall(here)]

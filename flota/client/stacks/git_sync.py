@@ -8,7 +8,7 @@ from flota.client.text.formatting import since
 from flota.client.text.lines import multiline
 from flota.specs.findings import Finding
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import as_lines
+from flota.specs.messages.diagnostics import as_lines
 from flota.specs.stacks.git_sync import preparation_of, short, state_of, stored_state_of
 from flota.specs.stacks.stack_releases import ways_out_of_hold
 from flota.v1.following_pb2 import (
@@ -102,7 +102,7 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if state == "held" and status.answered >= asked.status.asked:
             can_go_back = not await abort_findings(session, asked.name)
             advice = as_lines(ways_out_of_hold(asked.name, status.run, is_followed=True, can_go_back=can_go_back))
-            raise NotConverged(multiline([f"stack {asked.name} is held: {problem}", *advice]))
+            raise NotConverged(multiline([f"stack {asked.name} is held: {problem}", *map(str, advice)]))
         if status.suspended and not status.run.id:
             return say(
                 f"Stack {asked.name} is suspended: "

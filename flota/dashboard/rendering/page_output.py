@@ -13,6 +13,8 @@ from google.protobuf.message import Message
 
 from flota.dashboard.access.rights import Rights
 from flota.dashboard.rendering.listing import Listing
+from flota.specs.access.passwords import MASK
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.stacks.hidden_output import hide_output, quotes_output, stack_named_by, without_output
 
 # These pages show only what the user has written, or has read from the managers.
@@ -38,6 +40,8 @@ def _shown(value: Any, rights: Rights, stack: str) -> Any:
     """`stack` is that of the surrounding data. The value is shared, so a part that changes is copied."""
     if isinstance(value, str):
         return value if rights.owns(stack) or (text := without_output(value)) == value else text
+    if isinstance(value, Diagnostic) and value.output and not rights.owns(stack):
+        return value.before_output + MASK
     if (own := _stack_of(value)) is not None:
         stack = own
     if isinstance(value, Message):

@@ -1,11 +1,13 @@
 """The phrases of task statuses that several processes write or show, and the facts in a status. Pure.
 
-Decisions use a status's fields. Only `awaits_volume_move` and `placement_failures` read its text.
+Decisions use a status's fields. Only `placement_failures` reads its text.
 The errors of calls have their codes in flota/specs/messages/error_reasons.py.
 """
 
 import re
 from typing import TYPE_CHECKING
+
+lazy from flota.specs.messages.diagnostics import Diagnostic
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -29,8 +31,6 @@ AWAITS_PORTS = "waiting until it listens on "
 DOWNLOADS_IMAGE = "downloading its image: "
 # A task has bound an awaited port to an address that its clients cannot reach.
 WRONG_ADDRESS = "instead of 0.0.0.0"
-# A task waits for the move of its volume.
-MOVES_TO = "which is being moved to"
 # The beginnings of the errors about a lack of space for a volume, and about a transfer that its receiver has ended.
 NO_ROOM = "too little room"
 RECEIVER_SAYS = "the receiver says"
@@ -39,6 +39,11 @@ RECEIVER_SAYS = "the receiver says"
 def causes_of(status: TaskStatus) -> Collection[TaskStatus.Cause.ValueType]:
     """Return the codes of the status's error. A status whose error was cleared has none."""
     return status.causes if status.error else ()
+
+
+def diagnostic_of_status(status: TaskStatus) -> Diagnostic:
+    """Return the status's error as a record."""
+    return Diagnostic.read(status.diagnostic, status.error)
 
 
 def download_in_words(download: TaskStatus.Download) -> str:
@@ -62,7 +67,7 @@ def download_progress(status: TaskStatus) -> str:
 
 def awaits_volume_move(status: TaskStatus) -> bool:
     """Whether the scheduler waits for a volume to move. For clients that lack the leader's rollout."""
-    return MOVES_TO in status.error
+    return status.CAUSE_VOLUME_MOVES in causes_of(status)
 
 
 def is_full_holder(home: VolumeHome, holder: Node) -> bool:

@@ -27,9 +27,7 @@ def readable(text: str) -> str:
         text = re.sub(_FAILED_TASK, "a task", text)
     if "built.invalid/" in text:
         text = re.sub(_BUILT_IMAGE, _built_image, text)
-    if "1 replicas are wanted" in text:
-        text = re.sub(r"\b1 replicas are wanted", "1 replica is wanted", text)
-    return text.replace("one of 1 nodes that fit", "the only node that fits")
+    return text
 
 
 def brief(text: str) -> str:

@@ -9,7 +9,7 @@ from enum import Enum
 
 from flota.specs.findings import Finding
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Diagnostic, offer
 from flota.v1.following_pb2 import FollowStatus
 from flota.v1.stack_pb2 import Release
 
@@ -100,39 +100,39 @@ def state_name(state: State) -> str:
     return Release.State.Name(state).removeprefix("STATE_").lower().replace("_", " ")
 
 
-def way_back(stack: str, *, can_go_back: bool) -> Fix:
+def way_back(stack: str, *, can_go_back: bool) -> Diagnostic:
     """Return the step that rolls an unfinished release back, or what is left to do without an earlier version."""
     if not can_go_back:
-        return Fix("there is no earlier version to go back to: correct the stack's file, or remove the stack")
+        return Diagnostic("there is no earlier version to go back to: correct the stack's file, or remove the stack")
     return "to go back: " + offer(f"flota stack abort {shell_words(stack)}")
 
 
-def sync_remedy(stack: str) -> Fix:
+def sync_remedy(stack: str) -> Diagnostic:
     """Return the end of a remedy that needs `stack sync`: what the command costs, and the command."""
     return "which overwrites rollbacks and other changes by hand: " + offer(f"flota stack sync {shell_words(stack)}")
 
 
-def ways_out(stack: str, *, can_go_back: bool) -> list[Fix]:
+def ways_out(stack: str, *, can_go_back: bool) -> list[Diagnostic]:
     """Return the way on and the way back from a release whose update is paused."""
     way_on = "to go on, which stops old tasks: " + offer(f"flota stack promote {shell_words(stack)}")
     return [way_on, way_back(stack, can_go_back=can_go_back)]
 
 
-def ways_out_of_failed_job(stack: str, *, is_followed: bool, can_go_back: bool) -> list[Fix]:
+def ways_out_of_failed_job(stack: str, *, is_followed: bool, can_go_back: bool) -> list[Diagnostic]:
     """Return the ways out of a release that a failed job holds. A promotion would not run the job again."""
     if is_followed:
         return ["to run the job again, " + sync_remedy(stack), way_back(stack, can_go_back=can_go_back)]
-    return [Fix("to run the job again: deploy the stack again"), way_back(stack, can_go_back=can_go_back)]
+    return [Diagnostic("to run the job again: deploy the stack again"), way_back(stack, can_go_back=can_go_back)]
 
 
 def ways_out_of_hold(
     stack: str, held: Release | FollowStatus.Run, *, is_followed: bool, can_go_back: bool
-) -> list[Fix]:
+) -> list[Diagnostic]:
     """Return the way on and the way back from a release that is held for any reason."""
     if held.has_failed_job:
         return ways_out_of_failed_job(stack, is_followed=is_followed, can_go_back=can_go_back)
     if held.refuses_promotion:
-        return [Fix("to go on: remove the cause"), way_back(stack, can_go_back=can_go_back)]
+        return [Diagnostic("to go on: remove the cause"), way_back(stack, can_go_back=can_go_back)]
     return ways_out(stack, can_go_back=can_go_back)
 
 

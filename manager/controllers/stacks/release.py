@@ -16,7 +16,7 @@ from flota.manager.operations.updates import update_status
 from flota.manager.store import ReadTables, Store, Transaction, tasks_of
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import as_lines
+from flota.specs.messages.diagnostics import as_lines
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.service_tasks import given_up, is_job
 from flota.specs.services.stability import Stuck
@@ -121,7 +121,7 @@ def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: str = "") 
     if ends_wait:
         can_go_back = rollback.is_possible(tx, run)
         ways = ways_out_of_hold(run.stack, run.release, is_followed=run.unattended, can_go_back=can_go_back)
-        usual_way_on, way_back = as_lines(ways)
+        usual_way_on, way_back = map(str, as_lines(ways))
         run.failure = run.release.reason
         run.advice[:] = [f"The release is held. {way_on or usual_way_on}", way_back]
     history.set_outcome(tx, run, run.release.reason if run.release.has_failed else f"held: {run.release.reason}")

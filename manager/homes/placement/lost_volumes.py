@@ -7,7 +7,7 @@ from typing import NamedTuple
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, joined, offer
+from flota.specs.messages.diagnostics import Diagnostic, joined, offer
 from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import BackupSearch, Node, VolumeHome
 
@@ -39,9 +39,9 @@ class Remedy(NamedTuple):
         return f"{self.purpose} with `{self.command}`{self._caveat}" if self.command else self.purpose
 
     @property
-    def in_fix(self) -> Fix:
+    def in_fix(self) -> Diagnostic:
         """The text for `Problem.fix`."""
-        return f"{self.purpose}{self._caveat}: " + offer(self.command) if self.command else Fix(self.purpose)
+        return f"{self.purpose}{self._caveat}: " + offer(self.command) if self.command else Diagnostic(self.purpose)
 
     @property
     def _caveat(self) -> str:
@@ -68,7 +68,7 @@ class Wait:
         return f"{self.finding}; {', or '.join(steps)}" if steps else self.finding
 
     @property
-    def fix(self) -> Fix:
+    def fix(self) -> Diagnostic:
         """The remedies, formatted for `Problem.fix`."""
         return joined((remedy.in_fix for remedy in self.remedies), "; or ")
 

@@ -9,7 +9,7 @@ from flota.manager.store.references import INDEX, SECRET_NAME
 from flota.manager.store.versions import current_version, family_of
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.stacks.stack_releases import sync_remedy
 from flota.specs.syntax.pairs import join_fields
 from flota.specs.versions import (
@@ -31,7 +31,7 @@ class Outdated(NamedTuple):
     current: File
     # The consumer's stack, if it has one.
     stack: str
-    fix: Fix | str
+    fix: Wording
 
     @property
     def text(self) -> str:
@@ -74,13 +74,13 @@ def _stack_of(tx: Transaction, use: Use) -> str:
     return use.name if use.kind == "followed stack" else ""
 
 
-def _deploy(tx: Transaction, stack: str) -> Fix | str:
+def _deploy(tx: Transaction, stack: str) -> Wording:
     if tx.followed_stacks.by_name(stack) is not None:
         return "deploy the newest commit, " + sync_remedy(stack)
     return f"deploy the file, which overwrites changes by hand: flota stack deploy -c FILE {shell_words(stack)}"
 
 
-def _fix(tx: Transaction, use: Use, version: File, current: File) -> Fix | str:
+def _fix(tx: Transaction, use: Use, version: File, current: File) -> Wording:
     old, new = full_name(version), full_name(current)
     if use.kind == "backup target" and (target := tx.backup_targets.by_name(use.name)) is not None:
         flag = "--password-secret" if target.password_secret == old else "--credentials-secret"

@@ -31,6 +31,7 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.specs import features
 from flota.specs.access.ownership import BACKUP_SECRET, HOOK_SERVICE
 from flota.specs.errors import SpecError
+from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.routing.definitions import read_file
 from flota.specs.routing.reverse_proxy import (
     CERTIFICATE,
@@ -243,7 +244,7 @@ def _check_proxy_config(annotations: Annotations, data: bytes) -> None:
         try:
             read_file(data)
         except SpecError as error:
-            raise InvalidArgument(str(error)) from None
+            raise InvalidArgument(diagnostic_of(error)) from None
 
 
 def _check_purpose(annotations: Annotations, data: bytes) -> None:

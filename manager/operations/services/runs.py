@@ -12,6 +12,7 @@ from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDeni
 from flota.specs.defaults import mode_of
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.recovery import is_isolated
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.services.cron import Cron, parse_cron, parse_zone
@@ -65,7 +66,7 @@ def _check_labels(spec: ServiceSpec) -> None:
     try:
         check_schedule(ServiceSpec(annotations=spec.annotations))
     except SpecError as error:
-        raise InvalidArgument(str(error)) from None
+        raise InvalidArgument(diagnostic_of(error)) from None
 
 
 def _is_ordinary_again(spec: ServiceSpec, stored: Service) -> bool:

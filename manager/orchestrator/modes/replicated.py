@@ -37,7 +37,8 @@ def decide(service: Service, world: World) -> Decision:
             decision.wake(world.now)
         for key in lowest_free({slot.key for slot in live}, missing):
             dead.pop(key, None)
-            why = f"{replicas_of(service)} replicas are wanted, and slot {key} had no task"
+            wanted = "1 replica is" if replicas_of(service) == 1 else f"{replicas_of(service)} replicas are"
+            why = f"{wanted} wanted, and slot {key} had no task"
             decision.groups.append(fill(version, key, world, why=why))
     elif missing < 0:
         cut = slots_to_remove(service, live, -missing, world)

@@ -23,7 +23,7 @@ from flota.manager.problems.model import (
 from flota.rpc.auth.site_certificates import Summary, warning_time, wildcard_of
 from flota.specs.access.dashboard import as_service, host_of
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.routing.reverse_proxy import retry_advice
 from flota.v1.objects_pb2 import Node, Service

@@ -5,7 +5,7 @@ from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, whole_swarm
 from flota.manager.problems.reports import Report, by_service, finding, grouped, observers, some_of
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Wording, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_down
 from flota.specs.task_states import is_terminal
@@ -97,7 +97,7 @@ def lossy_balancers(view: View) -> Findings:
         elif service is not None and len({one.node.id for one in reports}) > 1:
             first = reports[0].condition
             text = f"{first.subject} loses traffic on {observers(reports)}: {first.cause}"
-            fix: Fix | str = "flota network doctor; to replace the tasks: " + offer(
+            fix: Wording = "flota network doctor; to replace the tasks: " + offer(
                 f"flota service update --force {shell_words(name)}"
             )
             yield finding(BALANCER_LOSS, service, reports, text, fix)

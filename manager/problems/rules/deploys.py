@@ -4,7 +4,7 @@ from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, each_service, whole_swarm
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, joined, offer
+from flota.specs.messages.diagnostics import Diagnostic, joined, offer
 from flota.specs.rollout.updates import is_paused, is_rolled_back, is_rolling_back, is_under_way, ways_out
 from flota.specs.stacks import stack_releases
 from flota.specs.stacks.git_sync import short
@@ -109,7 +109,7 @@ def can_go_back(view: View, name: str) -> bool:
     return stack is not None and stack_releases.has_way_back(stack.release, (service.id for service in services))
 
 
-def _ways_out(view: View, service: Service) -> Fix:
+def _ways_out(view: View, service: Service) -> Diagnostic:
     """Return the commands that the deploy or the update has printed when it paused."""
     stack = releasing_stack(view, service)
     return joined(stack_releases.ways_out(stack, can_go_back=can_go_back(view, stack)) if stack else ways_out(service))
@@ -158,7 +158,7 @@ def followed_stacks(view: View) -> Findings:
         status, subject = stack.status, Subject("stack", stack.name, stack.id, stack.name)
         if status.failed_commit:
             text = f"commit {short(status.failed_commit)} of stack {stack.name} failed: {status.failure}"
-            fix = Fix("flota stack ls; push a commit that works")
+            fix = Diagnostic("flota stack ls; push a commit that works")
             yield COMMIT_FAILED.problem(subject, text, fix, episode=status.failed_commit)
         elif status.run.id or status.outdated:
             yield COMMIT_FAILED.undecided(subject)
@@ -171,7 +171,7 @@ def followed_stacks(view: View) -> Findings:
         if status.unset_variables:
             places = ", ".join(f"{name} ({place})" for name, place in sorted(status.unset_variables.items())[:8])
             text = f"stack {stack.name} runs with empty values for variables that are not set: {places}"
-            fix = Fix("give them defaults in the file or values with stack follow --env")
+            fix = Diagnostic("give them defaults in the file or values with stack follow --env")
             fix += "; to read them now, " + sync_remedy(stack.name)
             yield VARIABLE_UNSET.problem(subject, text, fix, part="variables")
 

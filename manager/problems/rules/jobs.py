@@ -8,7 +8,7 @@ from flota.manager.problems.model import WARNING, Code, Findings, Subject, View,
 from flota.manager.problems.rules.deploys import can_go_back
 from flota.manager.store import ReadTables, tasks_of
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, joined, offer
+from flota.specs.messages.diagnostics import Diagnostic, joined, offer
 from flota.specs.rollout.lifecycle import is_unschedulable
 from flota.specs.services.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.services.service_tasks import given_up, is_job, is_scheduled, reason
@@ -65,7 +65,7 @@ def _failure(tables: ReadTables, job: Service, now: float) -> str:
     return f"job {job.spec.annotations.name} failed: {reason(failed[0])}" if failed else ""
 
 
-def _fix(view: View, job: Service) -> Fix:
+def _fix(view: View, job: Service) -> Diagnostic:
     name, stack = job.spec.annotations.name, view.store.stacks.by_name(Subject.of(job).stack) or Stack()
     holds_release = stack.release.state == Release.STATE_HELD and stack.release.failed_service_id == job.id
     # A followed stack has the problem release-held.

@@ -14,7 +14,7 @@ from flota.manager.problems.rules.routes import backends
 from flota.manager.store import tasks_of
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Wording, offer
 from flota.specs.networks.listening_ports import SHORT_TIMEOUT, reported_ports
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, runs_or_will_run
 from flota.specs.services.service_tasks import is_another, is_idle, is_job
@@ -134,7 +134,7 @@ def _spec_of(view: View, service: Service, earlier: EarlierListeners, tasks: Seq
     return next((task.spec for task in tasks if task.spec_version == earlier.spec_version), None)
 
 
-def _way_back(view: View, service: Service, spec: TaskSpec | None) -> Fix | str:
+def _way_back(view: View, service: Service, spec: TaskSpec | None) -> Wording:
     """Return the command that restores another version, or else the one that shows the logs.
 
     After a later change, a plain rollback would not reach that version.

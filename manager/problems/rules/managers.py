@@ -13,7 +13,7 @@ from flota.manager.problems.model import (
 )
 from flota.manager.problems.rules.nodes import is_lost
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Wording, offer
 from flota.specs.messages.problems import NO_LEADER_CODE, RESTORE_QUORUM
 from flota.specs.nodes.manager_count import count_risk
 from flota.specs.nodes.node_names import node_name
@@ -93,7 +93,7 @@ def unavailable_managers(view: View) -> Findings:
         name = node_name(node)
         if member.diverged:
             text = f"manager {name} has another state than the other managers"
-            fix: Fix | str = offer(f"flota node demote {shell_words(name)}") + "; promote it again once it is a worker"
+            fix: Wording = offer(f"flota node demote {shell_words(name)}") + "; promote it again once it is a worker"
             yield DIVERGED.problem(node, text, fix)
         elif member.disk_problem:
             text = f"manager {name} takes no part, its disk refuses: {member.disk_problem}{risk}"

@@ -15,7 +15,7 @@ from flota.manager.problems.model import (
     whole_swarm,
 )
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.networks.shared_mode import LABEL, REMEDY, consequence
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StoredRevision

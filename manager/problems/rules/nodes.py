@@ -18,7 +18,7 @@ from flota.manager.problems.model import (
 from flota.manager.reports.availability import availability, is_overdue, is_refused
 from flota.specs.features import OLDEST_RELEASE
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Diagnostic, offer
 from flota.specs.networks.node_addresses import node_address
 from flota.specs.networks.node_reach import is_private
 from flota.specs.nodes.node_identity import displaced_data, refused_clone, shared_hostname
@@ -110,7 +110,7 @@ def down(view: View, node: Node) -> Findings:
         remove = offer(f"flota node rm {shell_words(name)}")
         if address := _new_manager_address(view, node):
             text = f"{text}, when the managers got new addresses"
-            fix = Fix(f"on {name}: flota swarm join {shell_words(address)}")
+            fix = Diagnostic(f"on {name}: flota swarm join {shell_words(address)}")
         elif (end := certificate_end(node)) is not None and end < view.now:
             text = f"{text}; by the leader's clock, its certificate expired {utc(end)}"
             fix = f"check the managers' clocks, then run flota info on {name}; if it is gone: " + remove
@@ -121,7 +121,7 @@ def down(view: View, node: Node) -> Findings:
     if is_refused(node):
         version = node.description.engine.version
         text = f"node {name} is refused: it runs flota {version}, and the swarm needs {OLDEST_RELEASE} or later"
-        fix = Fix(f"on {name}: systemctl stop flota-handover flota; then install the swarm's release there")
+        fix = Diagnostic(f"on {name}: systemctl stop flota-handover flota; then install the swarm's release there")
         yield DISCONNECTED.problem(node, text, fix)
         return
     if is_overdue(node, view.now):
@@ -133,7 +133,7 @@ def down(view: View, node: Node) -> Findings:
         if services or not _was_drained(node):
             text = f"node {name} is disconnected: its daemon stopped {utc(seconds(status.since))}"
             text += f", so the state of its tasks is unknown ({', '.join(sorted(services))})" if services else ""
-            fix = Fix(f"on {name}: systemctl restart flota")
+            fix = Diagnostic(f"on {name}: systemctl restart flota")
             yield DISCONNECTED.problem(node, text, fix, pending=is_expected_back(node))
             return
     yield DOWN.undecided(node)

@@ -3,7 +3,7 @@
 from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, whole_swarm
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.messages.notifications import is_heartbeat
 from flota.v1.notifications_pb2 import Notifier
 

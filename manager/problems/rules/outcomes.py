@@ -12,7 +12,7 @@ from flota.manager.problems.rules.data_path import PATH_LOSS, path_findings
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.problems.rules.routes import backends
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_started_and_wanted
 from flota.specs.services.service_tasks import is_idle

@@ -9,7 +9,7 @@ from flota.manager.operations.swarm.notifiers import former_admin
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, Findings, Subject, View, each, whole_swarm
 from flota.specs.access.delegations import SCHEDULE, WEBHOOK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Wording, offer
 from flota.v1.objects_pb2 import Service
 
 OWNER_LOST = Code(
@@ -40,7 +40,7 @@ def _subject(delegation: Delegation) -> Service | Subject:
     return target if isinstance(target, Service) else Subject("stack", target.name, target.id, target.name)
 
 
-def _fix(delegation: Delegation) -> Fix | str:
+def _fix(delegation: Delegation) -> Wording:
     if delegation.kind == SCHEDULE:
         return offer(f"flota service update --force {shell_words(delegation.name)}")
     if delegation.kind == WEBHOOK:

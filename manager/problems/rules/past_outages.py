@@ -4,7 +4,7 @@ from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import SWARM, WARNING, Code, Findings, View, each_service, utc, whole_swarm
 from flota.manager.problems.rules.nodes import DOWN
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.messages.status_phrases import causes_of
 from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.copies import lease_of

@@ -21,7 +21,7 @@ from flota.manager.problems.model import (
 )
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.replicas import replicas_of

@@ -14,7 +14,7 @@ from flota.manager.problems.model import (
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.store import tasks_of
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.networks.port_ranges import first_ports
 from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.services.replicas import replicas_of

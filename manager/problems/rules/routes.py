@@ -24,7 +24,7 @@ from flota.manager.reports.availability import may_be_paused
 from flota.specs.access.dashboard import as_service, host_of
 from flota.specs.constraints import node_fits
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_started_and_healthy
 from flota.specs.routing.catalog import Catalog

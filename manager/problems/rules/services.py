@@ -16,7 +16,7 @@ from flota.manager.reports.availability import may_be_paused
 from flota.manager.store import tasks_of
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Wording, offer
 from flota.specs.networks.listening_ports import SHORT_TIMEOUT, exposed_ports, has_open_target
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import (
@@ -323,7 +323,7 @@ def crashing(view: View, service: Service) -> Findings:
     limit = service.spec.task.resources.limits.memory_bytes
     if last.status.container.node_was_full:
         text = f"tasks of service {name} keep running out of memory, because their node is full"
-        fix: Fix | str = "flota stats"
+        fix: Wording = "flota stats"
     elif last.status.container.oom_killed:
         fix = (
             offer(f"flota service update --limit-memory {shell_words((2 * limit) >> 20)}M {shell_words(name)}")

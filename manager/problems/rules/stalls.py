@@ -25,7 +25,7 @@ from flota.manager.reports.availability import availability
 from flota.manager.store import tasks_of
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Diagnostic, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_slow_to_listen
 from flota.specs.rollout.port_hints import port_hint
@@ -97,7 +97,7 @@ def stalled_update(view: View, service: Service) -> Findings:
         yield UPDATE_STALLED.problem(service, text, fix, part="ports", severity=ADVICE)
 
 
-def _giving_up(view: View, service: Service) -> Fix:
+def _giving_up(view: View, service: Service) -> Diagnostic:
     """Return the last step of a stalled update's fix."""
     if stack := releasing_stack(view, service):
         if not can_go_back(view, stack):

@@ -5,7 +5,7 @@ from flota.manager.eligibility.eligibility import next_task, why_excluded
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, View, each, whole_swarm
 from flota.manager.volumes.copies.plan import groups, is_ready
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Wording, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.copies import is_copied
 from flota.v1.objects_pb2 import Node, Service
@@ -50,7 +50,7 @@ async def standby_cannot_start(view: View) -> AsyncFindings:
 def _problem(service: Service, node: Node, excluded: str, image_error: str) -> Problem | None:
     name, hostname = service.spec.annotations.name, node_name(node)
     is_maintenance = False
-    fix: Fix | str
+    fix: Wording
     if excluded:
         reason, fix = excluded, f"allow the service on {hostname}, or add a node that may run it"
     elif image_error:

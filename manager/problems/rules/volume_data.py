@@ -10,7 +10,7 @@ from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away,
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
 from flota.manager.problems.rules.image_volumes import how_to_mount
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import Fix, offer
+from flota.specs.messages.diagnostics import Diagnostic, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_down, runs_or_will_run
 from flota.specs.services.replicas import has_one_replica
@@ -144,9 +144,9 @@ def _awaited_bind_homes(view: View, service: Service, task: Task) -> list[BindHo
     return bind_homes.left_homes(task, homes.volume_bindings(task, store), store)
 
 
-def _ways_out(view: View, service: Service, task: Task, home: BindHome) -> Fix:
+def _ways_out(view: View, service: Service, task: Task, home: BindHome) -> Diagnostic:
     name, node = service.spec.annotations.name, view.store.nodes.get(home.node_id)
-    fix = Fix(f"let it run on {home.hostname} again")
+    fix = Diagnostic(f"let it run on {home.hostname} again")
     if node is not None and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         fix += ": " + offer(f"flota node update --availability active {shell_words(home.hostname)}")
     if bind_homes.may_leave(service.spec) and not task.node_id:

@@ -24,7 +24,7 @@ from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.fixes import offer
+from flota.specs.messages.diagnostics import offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import TEMPLATE

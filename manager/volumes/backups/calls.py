@@ -29,6 +29,7 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import check_mount
@@ -361,7 +362,7 @@ def _check_name(name: str) -> None:
     try:
         check_mount(Mount(type=Mount.TYPE_VOLUME, source=name, target="/data"))
     except SpecError as error:
-        raise InvalidArgument(str(error)) from None
+        raise InvalidArgument(diagnostic_of(error)) from None
 
 
 def _paths(paths: Sequence[str]) -> list[str]:
@@ -388,7 +389,7 @@ def _with_options(plan: BackupPlan, options: BackupPlan) -> BackupPlan:
     try:
         check_plan(changed)
     except SpecError as error:
-        raise InvalidArgument(str(error)) from None
+        raise InvalidArgument(diagnostic_of(error)) from None
     return changed
 
 

@@ -4,6 +4,7 @@ isort:skip_file
 What a change will do that its author may not expect (docs/reference/findings.md)."""
 
 from collections import abc as _abc
+from flota.v1 import diagnostics_pb2 as _diagnostics_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
@@ -60,6 +61,7 @@ class Finding(_message.Message):
     SUMMARY_FIELD_NUMBER: _builtins.int
     ITEM_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
+    DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     severity: Global___Finding.Severity.ValueType
     text: _builtins.str
     remedy: _builtins.str
@@ -74,6 +76,10 @@ class Finding(_message.Message):
     def location(self) -> Global___FileLocation:
         """Unset if the change does not come from a file."""
 
+    @_builtins.property
+    def diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """"TEXT; REMEDY" as a record. Unset if no step has a control."""
+
     def __init__(
         self,
         *,
@@ -85,10 +91,11 @@ class Finding(_message.Message):
         summary: _builtins.str = ...,
         item: _builtins.str = ...,
         code: _builtins.str = ...,
+        diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["location", b"location"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["diagnostic", b"diagnostic", "location", b"location"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "item", b"item", "location", b"location", "remedy", b"remedy", "service", b"service", "severity", b"severity", "summary", b"summary", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "diagnostic", b"diagnostic", "item", b"item", "location", b"location", "remedy", b"remedy", "service", b"service", "severity", b"severity", "summary", b"summary", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,7 @@ isort:skip_file
 Problems: what is wrong in the swarm, as the leader derives it (manager/problems/)."""
 
 from collections import abc as _abc
+from flota.v1 import diagnostics_pb2 as _diagnostics_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
@@ -113,6 +114,7 @@ class Problem(_message.Message):
     PLANNED_FIELD_NUMBER: _builtins.int
     OUTAGES_FIELD_NUMBER: _builtins.int
     COMMANDS_FIELD_NUMBER: _builtins.int
+    DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """TOPIC/SUBJECT; the same for as long as the problem lasts. Notifier.alerts has the same keys."""
     code: _builtins.str
@@ -159,6 +161,10 @@ class Problem(_message.Message):
     def commands(self) -> Global___Problem.Commands:
         """The commands of `fix` that a client may offer to run, in order. Only leaders before 0.10.0 leave it unset."""
 
+    @_builtins.property
+    def diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`fix` as a record. Unset if no step has a control."""
+
     def __init__(
         self,
         *,
@@ -182,10 +188,11 @@ class Problem(_message.Message):
         planned: _builtins.bool = ...,
         outages: _abc.Iterable[Global___Problem.Outage] | None = ...,
         commands: Global___Problem.Commands | None = ...,
+        diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "commands", b"commands", "meta", b"meta", "since", b"since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "commands", b"commands", "diagnostic", b"diagnostic", "meta", b"meta", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "admin_only", b"admin_only", "cause", b"cause", "code", b"code", "commands", b"commands", "episode", b"episode", "fix", b"fix", "id", b"id", "kind", b"kind", "meta", b"meta", "muted", b"muted", "name", b"name", "outages", b"outages", "pending", b"pending", "planned", b"planned", "severity", b"severity", "since", b"since", "stack", b"stack", "text", b"text", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "admin_only", b"admin_only", "cause", b"cause", "code", b"code", "commands", b"commands", "diagnostic", b"diagnostic", "episode", b"episode", "fix", b"fix", "id", b"id", "kind", b"kind", "meta", b"meta", "muted", b"muted", "name", b"name", "outages", b"outages", "pending", b"pending", "planned", b"planned", "severity", b"severity", "since", b"since", "stack", b"stack", "text", b"text", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

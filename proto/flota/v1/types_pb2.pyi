@@ -4,6 +4,7 @@ isort:skip_file
 Types that specs and objects share. The terms are SwarmKit's."""
 
 from collections import abc as _abc
+from flota.v1 import diagnostics_pb2 as _diagnostics_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
@@ -2437,6 +2438,8 @@ class TaskStatus(_message.Message):
         CAUSE_INSUFFICIENT_RESOURCES: TaskStatus._Cause.ValueType  # 6
         CAUSE_WRONG_ADDRESS: TaskStatus._Cause.ValueType  # 7
         """The program has bound an awaited port to an address that its clients cannot reach."""
+        CAUSE_VOLUME_MOVES: TaskStatus._Cause.ValueType  # 8
+        """The scheduler waits until a volume of the task has moved."""
 
     class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
     CAUSE_UNSPECIFIED: TaskStatus.Cause.ValueType  # 0
@@ -2451,6 +2454,8 @@ class TaskStatus(_message.Message):
     CAUSE_INSUFFICIENT_RESOURCES: TaskStatus.Cause.ValueType  # 6
     CAUSE_WRONG_ADDRESS: TaskStatus.Cause.ValueType  # 7
     """The program has bound an awaited port to an address that its clients cannot reach."""
+    CAUSE_VOLUME_MOVES: TaskStatus.Cause.ValueType  # 8
+    """The scheduler waits until a volume of the task has moved."""
 
     @_typing.final
     class Download(_message.Message):
@@ -2487,6 +2492,7 @@ class TaskStatus(_message.Message):
     LOST_FIELD_NUMBER: _builtins.int
     STUCK_FIELD_NUMBER: _builtins.int
     CAUSES_FIELD_NUMBER: _builtins.int
+    DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     DOWNLOAD_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
@@ -2523,6 +2529,12 @@ class TaskStatus(_message.Message):
         """Codes for `error`; most errors have none."""
 
     @_builtins.property
+    def diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`error` as a record; most errors have none. A worker sends it with its output masked, because a manager of 0.11.0
+        would not redact it. The leader restores the output from `error` once all managers are newer.
+        """
+
+    @_builtins.property
     def download(self) -> Global___TaskStatus.Download:
         """The slow download of a preparing task's image has advanced."""
 
@@ -2543,11 +2555,12 @@ class TaskStatus(_message.Message):
         lost: _builtins.bool = ...,
         stuck: _builtins.bool = ...,
         causes: _abc.Iterable[Global___TaskStatus.Cause.ValueType] | None = ...,
+        diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         download: Global___TaskStatus.Download | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "container", b"container", "download", b"download", "ports", b"ports", "timestamp", b"timestamp"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "container", b"container", "diagnostic", b"diagnostic", "download", b"download", "ports", b"ports", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "boot_id", b"boot_id", "causes", b"causes", "confirmed", b"confirmed", "container", b"container", "download", b"download", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "stuck", b"stuck", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "boot_id", b"boot_id", "causes", b"causes", "confirmed", b"confirmed", "container", b"container", "diagnostic", b"diagnostic", "download", b"download", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "stuck", b"stuck", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

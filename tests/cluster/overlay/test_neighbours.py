@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from flota.admin.doctor.finding import Finding
 from flota.admin.doctor.firewall import firewall
 from flota.admin.doctor.machine import Machine
+from flota.admin.doctor.result import CheckResult
 from flota.specs.networks.mac_addresses import mac_of
 from tests.cluster.overlay.clusters import Running
 from tests.cluster.overlay.dual_stack import APP, CLIENT_IPV4, INGRESS, PUBLISHED, WEBS, DualStackNodes
@@ -203,7 +203,7 @@ def test_doctor_reports_blocking_firewall_rules_and_its_remedies_work(tmp_path: 
             done = subprocess.run(["ip", "netns", "exec", name, *command], capture_output=True, text=True, check=False)
             return done.returncode, done.stdout
 
-        def wrong() -> list[Finding]:
+        def wrong() -> list[CheckResult]:
             return [each for each in firewall(Machine(tmp_path, tmp_path, True, inside)) if each.verdict != "ok"]
 
         assert wrong() == []

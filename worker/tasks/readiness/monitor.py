@@ -8,6 +8,7 @@ from typing import Any
 
 from flota.base.background import cancel
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.task_states import is_canary, is_replica
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Task
@@ -163,7 +164,7 @@ class ReadinessMonitor:
             try:
                 await health.until_unhealthy()
             except Unhealthy as error:
-                self._observe(self._status().state, "running, but not ready", str(error), unready=True)
+                self._observe(self._status().state, "running, but not ready", diagnostic_of(error), unready=True)
             await health.until_healthy_again()
             self._observe(self._status().state, message)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from flota.base.background import in_thread, to_the_end
 from flota.base.files.durable_files import write_durably
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.v1.backups_pb2 import BackUpResponse
 from flota.v1.specs_pb2 import BackupPlan
 from flota.worker.runtime.container import ContainerError
@@ -71,4 +72,4 @@ async def failure_of(runtime: Runtime, container_id: str, argv: Sequence[str], l
     except (ContainerError, OSError) as error:
         return f"could not run: {error}"
     last = "".join(done.output.splitlines()[-1:])[:_MAX_OUTPUT]
-    return f"ended with status {done.code}{f': {last}' if last else ''}" if done.code else ""
+    return str(Diagnostic(f"ended with status {done.code}", output=last)) if done.code else ""

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from flota.admin.doctor import machine, swarm
-from flota.admin.doctor.finding import Finding
 from flota.admin.doctor.machine import Machine
+from flota.admin.doctor.result import CheckResult
 from flota.base.files.format_versions import release
 from flota.manager.cluster.bootstrap import first_identity
 from flota.terminal.output import colours
@@ -43,7 +43,7 @@ def made_up(root: Path, broken: str = "", synchronised: bool = True, **files: st
     return Machine(root, root, run=run, synchronised=lambda: synchronised)
 
 
-def wrong(findings: Sequence[Finding]) -> list[tuple[str, str, str]]:
+def wrong(findings: Sequence[CheckResult]) -> list[tuple[str, str, str]]:
     return [(each.verdict, each.area, each.what) for each in findings if each.verdict != "ok"]
 
 

@@ -17,7 +17,7 @@ def test_only_the_codes_say_what_has_caused_an_error():
 
 
 def test_a_wait_for_the_move_of_a_volume_is_recognized():
-    assert phrases.awaits_volume_move(TaskStatus(error="waits for volume data, which is being moved to w2"))
+    assert phrases.awaits_volume_move(TaskStatus(error="garbled", causes=[TaskStatus.CAUSE_VOLUME_MOVES]))
     assert not phrases.awaits_volume_move(TaskStatus(error="no suitable node (insufficient resources on 2 nodes)"))
 
 

@@ -8,7 +8,7 @@ type Verdict = Literal["ok", "warning", "failure"]
 
 
 @dataclass(frozen=True)
-class Finding:
+class CheckResult:
     """One line of the report."""
 
     area: str
@@ -24,20 +24,20 @@ class Finding:
     is_notable: bool = False
 
 
-def ok(area: str, what: str) -> Finding:
-    return Finding(area, "ok", what)
+def ok(area: str, what: str) -> CheckResult:
+    return CheckResult(area, "ok", what)
 
 
-def untried(area: str, what: str, advice: str) -> Finding:
+def untried(area: str, what: str, advice: str) -> CheckResult:
     """Return the finding for a check that could not be run."""
-    return Finding(area, "ok", f"not tried: {what}", advice, tried=False)
+    return CheckResult(area, "ok", f"not tried: {what}", advice, tried=False)
 
 
-def warning(area: str, what: str, advice: str) -> Finding:
+def warning(area: str, what: str, advice: str) -> CheckResult:
     """Return the finding for something that works but has a problem."""
-    return Finding(area, "warning", what, advice)
+    return CheckResult(area, "warning", what, advice)
 
 
-def failure(area: str, what: str, advice: str) -> Finding:
+def failure(area: str, what: str, advice: str) -> CheckResult:
     """Return the finding for something that does not work."""
-    return Finding(area, "failure", what, advice)
+    return CheckResult(area, "failure", what, advice)
