@@ -134,74 +134,44 @@ def _status_text(message: str) -> str:
     return message if fits else shortened(message)
 
 
-def guarded(
-    method: Method,
-    handler: Any,
-    check: Check,
-    metadata: dict[str, Any],
-    audit: Audit | None,
-    redact: Redact | None,
-    *,
-    stale: str = "",
-    retried: bool = False,
-) -> Handler:
-    """Wrap `handler` with authentication, a request id, logging, redaction and error statuses.
+class GuardedCall:
+    """One call of a handler, with authentication, a request id, logging, redaction and error statuses."""
 
-    `stale` is why the response may be out of date. With `retried`, TurnedAway and Undecided are raised for the caller
-    to retry, and so is NoLeader for a read that must not be stale.
-    """
-    behaviour = getattr(handler, kind_of(method))
+    def __init__(
+        self,
+        method: Method,
+        handler: Any,
+        check: Check,
+        metadata: dict[str, Any],
+        audit: Audit | None,
+        redact: Redact | None,
+        *,
+        stale: str = "",
+        retried: bool = False,
+    ) -> None:
+        """`stale` is why the response may be out of date.
 
-    def read(request: bytes) -> Any:
-        if handler.request_deserializer is None:
-            # The request is forwarded unchanged.
-            return request
-        local = current_caller().kind == Kind.CALLER_LOCAL
-        remote = LARGEST_TAKEN if method.path in _LARGE_CALLS else _LARGEST_OF.get(method.service, _LARGEST)
-        most = MAX_MESSAGE_BYTES if local else remote
-        if len(request) > most:
-            message = f"the request has {len(request)} bytes: {most} are allowed"
-            raise ResourceExhausted(message, reason=Reason.REQUEST_TOO_LARGE)
-        try:
-            return handler.request_deserializer(request)
-        except DecodeError:
-            raise InvalidArgument(f"a request to {method.path} cannot be read") from None
+        With `retried`, TurnedAway and Undecided are raised for the caller to retry, and so is NoLeader for a read that
+        must not be stale.
+        """
+        self._method, self._handler, self._check, self._metadata = method, handler, check, metadata
+        self._audit, self._redact, self._stale, self._retried = audit, redact, stale, retried
+        self._behaviour = getattr(handler, kind_of(method))
 
-    async def read_all(requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:
-        async for request in requests:
-            yield read(request)
+    def handler(self) -> Handler:
+        """Return the handler that gRPC runs. It takes requests as bytes."""
+        serializer = partial(encode, self._handler) if self._handler.response_serializer is not None else None
+        return rpc_handler(self._method, self._answer_one, self._answer_many, None, serializer)
 
-    async def begin(request: Any, record: _Record) -> Any:
-        """Decode the request and start its audit record. Raises PermissionDenied if the user's role is too low."""
-        caller = current_caller()
-        if not method.client_streams:
-            given = first = read(request)
-        elif method.path in RECORDED:
-            # The first message names the object, such as the task of an exec.
-            rest = read_all(request)
-            first = await anext(rest, None)
-            given = _chain(first, rest)
-        else:
-            given, first = read_all(request), None
-        record.begin(first)
-        if caller.kind == Kind.CALLER_USER:
-            check_call(method, caller)
-        return given
-
-    def enter(context: Any) -> None:
-        set_caller(check(method, context, metadata))
-        set_idempotency_key(metadata.get(IDEMPOTENCY_KEY, ""))
-        structlog.contextvars.clear_contextvars()
-        structlog.contextvars.bind_contextvars(request_id=metadata.get(REQUEST_ID_KEY) or new_id()[:12])
-
-    async def answer_one(request: Any, context: Any) -> Any:
+    async def _answer_one(self, request: Any, context: Any) -> Any:
         start = time.monotonic()
-        made = begin_answer(stale, may_be_stale=metadata.get(CONSISTENCY_KEY) != NEVER_STALE)
+        made = begin_answer(self._stale, may_be_stale=self._metadata.get(CONSISTENCY_KEY) != NEVER_STALE)
         try:
-            enter(context)
-            record = _Record(audit, method)
+            self._enter(context)
+            record = _Record(self._audit, self._method)
             try:
-                result = await _for_caller(method, await behaviour(await begin(request, record), context), redact)
+                result = await self._behaviour(await self._begin(request, record), context)
+                result = await _for_caller(self._method, result, self._redact)
             except Exception as error:
                 record.end(error)
                 raise
@@ -209,31 +179,31 @@ def guarded(
         except grpc.aio.AbortError:
             raise
         except (TurnedAway, Undecided) as error:
-            if retried:
+            if self._retried:
                 raise
-            return await _fail(context, method, error)
+            return await _fail(context, self._method, error)
         except Exception as error:
-            if retried and isinstance(error, NoLeader) and method.only_reads and not made.may_be_stale:
+            if self._retried and isinstance(error, NoLeader) and self._method.only_reads and not made.may_be_stale:
                 raise
-            return await _fail(context, method, error)
+            return await _fail(context, self._method, error)
         if made.stale:
             context.set_trailing_metadata(stale_metadata(made.stale))
-        _log.debug("call", method=method.path, seconds=round(time.monotonic() - start, 4))
+        _log.debug("call", method=self._method.path, seconds=round(time.monotonic() - start, 4))
         return result
 
-    async def answer_many(request: Any, context: Any) -> AsyncIterator[Any]:
+    async def _answer_many(self, request: Any, context: Any) -> AsyncIterator[Any]:
         made = begin_answer()
         try:
-            enter(context)
-            record, timer = _Record(audit, method), None
+            self._enter(context)
+            record, timer = _Record(self._audit, self._method), None
             try:
-                given = await begin(request, record)
-                if method.path in RECORDED:
+                given = await self._begin(request, record)
+                if self._method.path in RECORDED:
                     # A stream, such as a shell in a container, is recorded when it has begun, not when it ends.
                     timer = asyncio.get_running_loop().call_later(_STREAM_RESULT_TIMEOUT, record.end)
-                async for message in behaviour(given, context):
+                async for message in self._behaviour(given, context):
                     record.end()
-                    yield await _for_caller(method, message, redact)
+                    yield await _for_caller(self._method, message, self._redact)
             except Exception as error:
                 record.end(error)
                 raise
@@ -246,7 +216,47 @@ def guarded(
         except grpc.aio.AbortError:
             raise
         except Exception as error:  # noqa: BLE001 - every error must become a status
-            await _fail(context, method, error)
+            await _fail(context, self._method, error)
 
-    serializer = partial(encode, handler) if handler.response_serializer is not None else None
-    return rpc_handler(method, answer_one, answer_many, None, serializer)
+    def _read(self, request: bytes) -> Any:
+        if self._handler.request_deserializer is None:
+            # The request is forwarded unchanged.
+            return request
+        local = current_caller().kind == Kind.CALLER_LOCAL
+        is_large = self._method.path in _LARGE_CALLS
+        remote = LARGEST_TAKEN if is_large else _LARGEST_OF.get(self._method.service, _LARGEST)
+        most = MAX_MESSAGE_BYTES if local else remote
+        if len(request) > most:
+            message = f"the request has {len(request)} bytes: {most} are allowed"
+            raise ResourceExhausted(message, reason=Reason.REQUEST_TOO_LARGE)
+        try:
+            return self._handler.request_deserializer(request)
+        except DecodeError:
+            raise InvalidArgument(f"a request to {self._method.path} cannot be read") from None
+
+    async def _read_all(self, requests: AsyncIterator[bytes]) -> AsyncIterator[Any]:
+        async for request in requests:
+            yield self._read(request)
+
+    async def _begin(self, request: Any, record: _Record) -> Any:
+        """Decode the request and start its audit record. Raises PermissionDenied if the user's role is too low."""
+        caller = current_caller()
+        if not self._method.client_streams:
+            given = first = self._read(request)
+        elif self._method.path in RECORDED:
+            # The first message names the object, such as the task of an exec.
+            rest = self._read_all(request)
+            first = await anext(rest, None)
+            given = _chain(first, rest)
+        else:
+            given, first = self._read_all(request), None
+        record.begin(first)
+        if caller.kind == Kind.CALLER_USER:
+            check_call(self._method, caller)
+        return given
+
+    def _enter(self, context: Any) -> None:
+        set_caller(self._check(self._method, context, self._metadata))
+        set_idempotency_key(self._metadata.get(IDEMPOTENCY_KEY, ""))
+        structlog.contextvars.clear_contextvars()
+        structlog.contextvars.bind_contextvars(request_id=self._metadata.get(REQUEST_ID_KEY) or new_id()[:12])

@@ -22,14 +22,14 @@ from flota.rpc.forward import (
     CALLER_KEY,
     WEBHOOK_KEY,
     WORKLOAD_KEY,
+    ForwardedCall,
     Handler,
     LeaderLost,
     failing_handler,
     forward_unary,
-    forwarding_handler,
     rpc_handler,
 )
-from flota.rpc.handler_runner import Audit, Check, Redact, encode, guarded
+from flota.rpc.handler_runner import Audit, Check, GuardedCall, Redact, encode
 from flota.rpc.idempotency import IDEMPOTENCY_KEY
 from flota.rpc.open_streams import Calling, OpenStreams, Subscribe
 from flota.rpc.rate_limits import Rates
@@ -104,7 +104,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 def check(context: Any) -> Caller:
                     return self._admit(method, context, metadata)
 
-                passing = forwarding_handler(method, channel, check, reconnect=self._router.leader_channel)
+                passing = ForwardedCall(method, channel, check, reconnect=self._router.leader_channel).handler()
                 return self._revocable(method, passing, metadata)
         return self._revocable(method, self._answered(method, handler, self._admit, metadata), metadata)
 
@@ -117,7 +117,8 @@ class Interceptor(grpc.aio.ServerInterceptor):
         stale: str = "",
         retried: bool = False,
     ) -> Handler:
-        return guarded(method, handler, check, metadata, self._audit, self._redact, stale=stale, retried=retried)
+        call = GuardedCall(method, handler, check, metadata, self._audit, self._redact, stale=stale, retried=retried)
+        return call.handler()
 
     def _revocable(self, method: Method, handler: Handler, metadata: dict[str, Any]) -> Handler:
         """Wrap a remote stream's handler so that the stream ends when its caller loses the permission."""

@@ -6,7 +6,7 @@ from structlog.testing import capture_logs
 
 from flota.rpc.auth.callers import Caller
 from flota.rpc.contract import methods
-from flota.rpc.handler_runner import guarded
+from flota.rpc.handler_runner import GuardedCall
 from flota.v1.auth_pb2 import Caller as Kind
 
 
@@ -16,7 +16,7 @@ async def test_a_caller_that_disconnects_before_the_response_is_not_logged():
         raise grpc.aio.InternalError("execute_batch failed")
 
     method, handler = methods()["/flota.v1.Control/ListServices"], grpc.unary_unary_rpc_method_handler(answer)
-    call = guarded(method, handler, lambda *_: Caller(Kind.CALLER_LOCAL), {}, None, None).unary_unary
+    call = GuardedCall(method, handler, lambda *_: Caller(Kind.CALLER_LOCAL), {}, None, None).handler().unary_unary
     with capture_logs() as logs, pytest.raises(grpc.aio.InternalError):
         await call(b"", None)
     assert logs == []
