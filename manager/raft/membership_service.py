@@ -15,7 +15,7 @@ from flota.base.background import cancel, wait_at_most
 from flota.base.timer_alignment import aligned
 from flota.manager.raft import membership
 from flota.manager.raft.core import Raft, Role
-from flota.manager.raft.interface import MembershipRefused, NotLeader, RaftError
+from flota.manager.raft.interface import MembershipRefused, NotLeader
 from flota.manager.raft.progress import ProgressState
 from flota.manager.raft.quorum import has_quorum
 from flota.manager.raft.quorum_watch import QuorumWatch
@@ -68,6 +68,8 @@ class GroupChanges:
         self._propose, self._read_barrier, self._is_leader, self._send = propose, read_barrier, is_leader, send
         # Whether a node is meant to be a manager.
         self.may_join: Callable[[str], bool] = lambda node_id: True
+        # Members that have connected to this one. The local configuration may be too old to include them.
+        self._senders: dict[int, Member] = {}
         # Set when the group has changed, so that a learner may be waiting to be promoted to voter.
         self._joined = asyncio.Event()
         # Set when a message arrives from any member. None while nobody is waiting.
@@ -97,7 +99,20 @@ class GroupChanges:
 
     def group_changed(self) -> None:
         """Call this after each change of the configuration."""
+        self._set_peers()
         self._joined.set()
+
+    def add_sender(self, member: Member) -> None:
+        """Connect back to a member that has connected to this one, even if it is not in the configuration yet."""
+        if self._senders.get(member.raft_id) != member:
+            self._senders[member.raft_id] = member
+            self._set_peers()
+
+    def _set_peers(self) -> None:
+        conf = self._raft.conf
+        known = {member.raft_id for member in conf.members} | set(conf.removed)
+        unknown = [member for id, member in self._senders.items() if id not in known]
+        self._transport.set_peers([*conf.members, *unknown])
 
     def heard(self) -> None:
         """Wake up any change that is waiting for messages from other members."""
@@ -174,19 +189,6 @@ class GroupChanges:
 
     def _known(self, raft_id: int) -> Member | None:
         return membership.find(self._raft.conf, raft_id)
-
-    def transferee(self, node_id: str | None) -> int:
-        """Raft id of the voter to hand leadership to. Raises RaftError."""
-        raft = self._raft
-        voters = [id for id in raft.conf.voters if id != raft.id]
-        if node_id is not None:
-            voters = [id for id in voters if (known := self._known(id)) is not None and known.node_id == node_id]
-            if not voters:
-                raise RaftError(f"{node_id} is not a manager that could lead")
-        best = max(voters, key=lambda id: (self._quorum.takes_part(id), raft.progress[id].match), default=0)
-        if not best:
-            raise RaftError("there is no other manager that could lead")
-        return best
 
     async def join(self, node_id: str, address: str, raft_id: int, connect_time: float = 0.0) -> RaftJoinResponse:
         """Check that a joining manager is reachable, then add it as a learner. Raises a FlotaError.

@@ -250,6 +250,12 @@ class DrivenWorld:
         self.cut = {(one, other) for one in self.names for other in self.names if one != other}
 
 
+_MODULES_WITH_CLOCK = (
+    *("driver", "leadership_transfers", "log_writer", "member_state", "node"),
+    *("proposals", "quorum_watch", "snapshotter", "ticker", "timings"),
+)
+
+
 def live(world: DrivenWorld, story: Callable[[], Coroutine[Any, Any, None]], patch: pytest.MonkeyPatch) -> None:
     """Run a scenario on virtual time, with the world's disks and random generator."""
     with asyncio.Runner(loop_factory=Loop) as runner:
@@ -258,9 +264,9 @@ def live(world: DrivenWorld, story: Callable[[], Coroutine[Any, Any, None]], pat
         patch.setattr("flota.manager.raft.snapshots.CHUNK", PIECE)
         # Apply one entry at a time, so that anything can happen between commit and apply.
         patch.setattr("flota.manager.raft.node.Config", partial(Config, max_apply_bytes=1))
-        for module in ("log_writer", "node", "proposals", "quorum_watch", "snapshotter", "timings"):
+        for module in _MODULES_WITH_CLOCK:
             patch.setattr(f"flota.manager.raft.{module}.time", clock)
-        for module in ("membership_service", "node"):
+        for module in ("driver", "membership_service", "node"):
             patch.setattr(f"flota.manager.raft.{module}.SystemRandom", lambda: world.random)
         patch.setattr("flota.manager.raft.log_writer.BlockingThread", Thread)
         patch.setattr("flota.manager.raft.snapshotter.ThreadPoolExecutor", Thread)

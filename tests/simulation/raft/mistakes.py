@@ -7,7 +7,7 @@ import pytest
 
 from flota.manager.raft import storage
 from flota.manager.raft.core import ReadState, Ready
-from flota.manager.raft.node import RaftNode
+from flota.manager.raft.driver import Driver
 from flota.manager.raft.read_barrier import ReadBarrier
 from flota.manager.raft.segment import SegmentWriter, encode_record
 from flota.manager.raft.snapshots import SnapshotDraft
@@ -64,18 +64,18 @@ def replaced_in_memory(patch: pytest.MonkeyPatch) -> None:
 
 def commit_index_taken_for_written(patch: pytest.MonkeyPatch) -> None:
     """A commit index counts as written once the core has told of it, whether or not anything was written then."""
-    handle, persist = RaftNode._handle, Storage.persist
+    handle, persist = Driver._handle, Storage.persist
     must_save: dict[Storage, bool] = {}
 
-    async def notes(node: RaftNode, ready: Ready) -> None:
+    async def notes(driver: Driver, ready: Ready) -> None:
         regrouped = any(entry.type == Entry.TYPE_CONF_CHANGE for entry in ready.committed)
-        must_save[node._storage] = ready.hard_state is not None or regrouped
-        await handle(node, ready)
+        must_save[driver._storage] = ready.hard_state is not None or regrouped
+        await handle(driver, ready)
 
     def writes(one: Storage, state: HardState | None, entries: list[Entry], restored: int = 0) -> None:
         persist(one, state if must_save.get(one, True) else None, entries, restored)
 
-    patch.setattr(RaftNode, "_handle", notes)
+    patch.setattr(Driver, "_handle", notes)
     patch.setattr(Storage, "persist", writes)
 
 

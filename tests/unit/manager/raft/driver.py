@@ -196,7 +196,8 @@ class Driver:
         self.node, self.disk, self.conditions = None, Disk(), Conditions(now)
         clock = SimpleNamespace(monotonic=now, clock_gettime=lambda _: now(), CLOCK_BOOTTIME=0)
         for modules, name, replacement in (
-            ("log_writer node proposals quorum_watch snapshotter timings transport transport_service", "time", clock),
+            ("driver leadership_transfers log_writer member_state node proposals quorum_watch", "time", clock),
+            ("snapshotter ticker timings transport transport_service", "time", clock),
             ("rejoin snapshotter", "conditions", self.conditions),
             ("log_writer", "BlockingThread", lambda _: self.disk),
             ("storage", "ThreadPoolExecutor", lambda _: InlineExecutor()),
