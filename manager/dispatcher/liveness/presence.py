@@ -17,18 +17,13 @@ loop, a slow manager must not cause nodes to be marked DOWN:
 
 * Every deadline allows for the time that messages have recently waited for this manager (`delay`).
 * A node whose request for a session waits for consensus cannot send heartbeats yet, and is not marked DOWN meanwhile.
-* When many nodes are missing and some are reconnecting (after a leader change or a manager failure), the others may be
-  queued, and get more time.
-* When many nodes are lost at once, they are marked DOWN over several seconds.
+* When many nodes are missing at once, they get more time (down_pacing.py).
 """
 
-import heapq
 import math
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
 from random import Random
-from typing import NamedTuple
 
 from flota.base.deadlines import (
     LATE_DAEMON_TIMEOUT,
@@ -38,80 +33,28 @@ from flota.base.deadlines import (
     RecentDelay,
     allowing_for,
 )
-from flota.manager.dispatcher.liveness.suspicion import AT_ONCE, Suspicion, is_most
+from flota.manager.dispatcher.liveness.down_pacing import DownPacing
+from flota.manager.dispatcher.liveness.node_timers import MAX_TRANSIT_TIME, Alarms, Loss, NodeTimers, State
+from flota.manager.dispatcher.liveness.suspicion import Suspicion
 from flota.manager.dispatcher.session import Session
 from flota.manager.reports.availability import LEADER_FOUND_WITHIN
-from flota.rpc.errors import FailedPrecondition, ResourceExhausted
+from flota.rpc.errors import FailedPrecondition
 from flota.specs.ids import new_id
 from flota.v1.types_pb2 import NodeState
-
-type State = NodeState.ValueType
 
 # The number of heartbeats that a node may miss. It is doubled for a node that has not connected to this leader.
 GRACE = 3
 UNKNOWN_GRACE = 2 * GRACE
 # After all managers' addresses have changed, an operator has this many seconds to give the nodes the new ones.
 TOLD_WITHIN = 300.0
-# Seconds between two counts of the unreachable nodes.
-_COUNT_EVERY = 0.25
 # The minimum spacing in seconds between heartbeats across all nodes. 250 a second cost an eighth of a core.
 SPACING = 0.004
-# The allowed transit time in seconds for a heartbeat, or for another manager's report about a node.
-_MAX_TRANSIT_TIME = 0.5
 # Seconds. The delay fades quickly, because it also postpones the replacement of a dead node's tasks.
 _DELAY_HALF_LIFE = 5.0
-# "Many" nodes means MANY nodes or the fraction MANY_PART of all nodes, whichever is more. At most that many are marked
-# DOWN per second.
-MANY, MANY_PART = 10, 1 / 20
-# The maximum extra wait in seconds for a missing node while other nodes are reconnecting.
-MAX_RETURN = 60.0
 # The random variation of a node's heartbeat period, as a fraction of the period.
 JITTER = 0.1
-# The rate limit: a node may open SESSIONS_PER_WINDOW sessions within WINDOW seconds.
-SESSIONS_PER_WINDOW = 10
-WINDOW = 8.0
 
 _NOT_TOLD = "it has not connected since the managers got new addresses"
-_MISSING = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
-
-
-class Loss(NamedTuple):
-    """Details about a node that is DOWN because it is unreachable."""
-
-    silent_since: float
-    # Earliest time for replacing the node's tasks; -inf leaves the decision to each service's settings.
-    replace_after: float
-    # Whether the outage appears to be the node's fault.
-    counts: bool
-
-
-@dataclass(slots=True)
-class _Node:
-    state: State
-    deadline: float
-    # The time of the node's next entry in the alarm heap.
-    alarm: float
-    # The time of the node's last contact, and the time at which its next heartbeat is due.
-    heard: float = -math.inf
-    due: float = math.inf
-    session: Session | None = None
-    opened: deque[float] | None = None
-    # When this leader began to wait for the node: at its election, or after a stall. Reset once the node connects.
-    expected: float = -math.inf
-    # The time since which the connection is known to be idle or broken. In a big cluster, heartbeats are too rare to
-    # detect that quickly.
-    quiet: float = -math.inf
-    # Until when the last answer to a probe shows that the machine is alive.
-    alive_until: float = -math.inf
-    restarts: bool = False
-    restarted_at: float = -math.inf
-    # During a restart: since when probes fail. None until one is answered, because a firewall may drop them all.
-    unanswered_since: float | None = None
-    loss: Loss | None = None
-    # These fields apply to a node that became unreachable together with most others. `turn` is when its tasks may be
-    # replaced. `second_chance` is whether `_expect_doubted` has already given it extra time to reconnect.
-    turn: float | None = None
-    second_chance: bool = False
 
 
 class Presence:
@@ -134,28 +77,20 @@ class Presence:
         self.asked_period = 1.0
         self._rng = rng
         self._changed = changed
-        self._nodes: dict[str, _Node] = {}
-        self._alarms: list[tuple[float, str]] = []
+        self._nodes: dict[str, NodeTimers] = {}
+        self._alarms = Alarms(self._nodes)
         # The number of each node's session requests that are waiting for consensus.
         self._waiting: Counter[str] = Counter()
         # How long messages of nodes wait for this manager.
         self.delay = RecentDelay(_DELAY_HALF_LIFE)
         # The sender of the last heartbeat, and the seconds by which it was late.
         self._last_heartbeat = ("", 0.0)
-        # `missing` counts the UNKNOWN or DISCONNECTED nodes. `_came` is when such a node last reconnected. `_returning`
-        # is whether many of them are reconnecting.
+        # The number of UNKNOWN or DISCONNECTED nodes.
         self.missing = 0
-        self._came = -math.inf
-        self._returning = False
-        # The times of the DOWN transitions within the last second.
-        self._lost: deque[float] = deque()
+        self._pacing = DownPacing(self._nodes)
         self._managers_due = math.inf
-        self._suspicion = Suspicion()
+        self._suspicion = Suspicion(self._nodes, own_node_id)
         self._told_by = -math.inf
-        # Nodes that became unreachable together with most others, and the state of the periodic checks on them.
-        self._doubted: dict[str, _Node] = {}
-        self._doubted_returned, self._checked_doubted_at = False, -math.inf
-        self._counted, self._was_majority_unreachable = -math.inf, False
 
     @property
     def period(self) -> float:
@@ -170,20 +105,20 @@ class Presence:
             # The election has already used up the first of the three heartbeat periods.
             self._managers_due = now + (GRACE - 1) * self.asked_period
         self.missing += 1
-        node = _Node(NodeState.NODE_STATE_UNKNOWN, 0.0, 0.0, expected=now)
+        node = NodeTimers(NodeState.NODE_STATE_UNKNOWN, expected=now)
         self._put(node_id, node, now + UNKNOWN_GRACE * self.period)
         return True
 
     def expect_restart(self, node_id: str, seconds: float, now: float) -> None:
         """Track a node that announced a restart to an earlier leader, and has `seconds` left to return."""
         if node_id not in self._nodes:
-            node = _Node(NodeState.NODE_STATE_DISCONNECTED, 0.0, 0.0, expected=now, restarts=True)
+            node = NodeTimers(NodeState.NODE_STATE_DISCONNECTED, expected=now, restarts=True)
             self._put(node_id, node, now + max(min(seconds, RESTART_TIMEOUT), UNKNOWN_GRACE * self.period))
 
     def announce_restart(self, session: Session, now: float) -> None:
         """End the session of a worker that is stopping gracefully, and wait for its restart."""
         node = self._nodes[session.node_id]
-        self.missing -= _is_missing(node)
+        self.missing -= node.is_missing
         node.state, node.session, node.restarts, node.heard = NodeState.NODE_STATE_DISCONNECTED, None, True, now
         node.unanswered_since = None
         self._put(session.node_id, node, now + RESTART_TIMEOUT)
@@ -211,8 +146,8 @@ class Presence:
         """Stop tracking a removed node, and return its session, if any."""
         node = self._nodes.pop(node_id, None)
         if node is not None:
-            self.missing -= _is_missing(node)
-            self._doubted.pop(node_id, None)
+            self.missing -= node.is_missing
+            self._suspicion.clear(node_id)
         return node.session if node is not None else None
 
     def state(self, node_id: str) -> State:
@@ -233,7 +168,7 @@ class Presence:
     def is_overdue(self, node_id: str, now: float) -> bool:
         """Whether the node has missed a heartbeat, or its connection is idle."""
         node = self._nodes.get(node_id)
-        return node is not None and _is_overdue(node, now)
+        return node is not None and node.is_overdue(now)
 
     def is_punctual(self, node_id: str, now: float) -> bool:
         """Whether the node is READY, and not overdue."""
@@ -245,7 +180,7 @@ class Presence:
             node_id
             for node_id, node in self._nodes.items()
             if node.state != NodeState.NODE_STATE_DOWN
-            if node.state != NodeState.NODE_STATE_READY or _is_overdue(node, now)
+            if node.state != NodeState.NODE_STATE_READY or node.is_overdue(now)
         ]
 
     def restarted_at(self, node_id: str) -> float:
@@ -268,25 +203,18 @@ class Presence:
 
         Raises ResourceExhausted if the node opens sessions too often.
         """
-        node = self._nodes.get(node_id) or _Node(NodeState.NODE_STATE_DOWN, 0.0, 0.0)
-        opened = node.opened = node.opened if node.opened is not None else deque()
-        while opened and opened[0] <= now - WINDOW:
-            opened.popleft()
-        if len(opened) >= SESSIONS_PER_WINDOW:
-            raise ResourceExhausted(
-                f"node {node_id} opened {len(opened)} sessions within {WINDOW:g} s, no more are allowed: "
-                f"try again in {opened[0] + WINDOW - now:.1f} s"
-            )
-        opened.append(now)
+        node = self._nodes.get(node_id) or NodeTimers(NodeState.NODE_STATE_DOWN)
+        node.count_session(node_id, now)
         if node.restarts:
             node.restarted_at = now
-        if _is_missing(node):
-            self._came = now
-        self._doubted_returned |= bool(self._doubted)
-        if self._doubted.pop(node_id, None) is not None and session_id and not node.second_chance:
-            self._expect_doubted(now)
+        if node.is_missing:
+            self._pacing.returned_at = now
+        for other_id, other in self._suspicion.returned(node_id, node, kept_running=bool(session_id)).items():
+            # Mark them UNKNOWN, as a new leader does, before the returned worker stops routing to their tasks.
+            other.expected = now
+            self._put(other_id, other, now + UNKNOWN_GRACE * self.period)
+            self._move(other_id, other, NodeState.NODE_STATE_UNKNOWN, "no contact since other nodes reconnected")
         node.expected = node.quiet = -math.inf
-        node.turn, node.second_chance = None, False
         replaced = node.session
         node.session = Session(node_id, session_id if _resumes(replaced, session_id) else new_id(self._rng))
         node.heard, node.due = now, now + self.period
@@ -307,7 +235,7 @@ class Presence:
         if not self._waiting[node_id]:
             del self._waiting[node_id]
         node = self._nodes.get(node_id)
-        if node is not None and node.state != NodeState.NODE_STATE_DOWN and now - began > _MAX_TRANSIT_TIME:
+        if node is not None and node.state != NodeState.NODE_STATE_DOWN and now - began > MAX_TRANSIT_TIME:
             node.heard = max(node.heard, began)
             self._put(node_id, node, max(node.deadline, now + GRACE * self.asked_period))
 
@@ -378,7 +306,7 @@ class Presence:
         """Record that the node's machine is alive."""
         if (node := self._nodes.get(node_id)) is not None:
             node.unanswered_since = math.inf
-            limit = max(node.heard, node.quiet, node.expected) + LATE_DAEMON_TIMEOUT
+            limit = node.silent_since + LATE_DAEMON_TIMEOUT
             node.alive_until = min(now + GRACE * self.asked_period, limit)
 
     def detach(self, session: Session, now: float) -> None:
@@ -401,7 +329,7 @@ class Presence:
         node = self._nodes.get(node_id)
         if node is None or node.session is None or node.deadline == math.inf:
             return
-        if node.heard > now - seconds + _MAX_TRANSIT_TIME:
+        if node.heard > now - seconds + MAX_TRANSIT_TIME:
             return
         node.quiet = now - seconds
         if seconds >= GRACE * self.asked_period + self._round_trips.get(node_id, 0.0):
@@ -416,18 +344,13 @@ class Presence:
         ended = []
         if now >= self._managers_due:
             self._expire_unreachable_managers(now)
-        if self._doubted_returned and now >= self._checked_doubted_at + _COUNT_EVERY:
-            self._end_suspicion(now)
-        while self._alarms and self._alarms[0][0] <= now:
-            at, node_id = heapq.heappop(self._alarms)
-            node = self._nodes.get(node_id)
-            if node is None or node.alarm != at or node.state == NodeState.NODE_STATE_DOWN:
-                continue
-            until = now + _MAX_TRANSIT_TIME if node_id in self._waiting else self._until(node_id, node, now)
+        self._review_suspicion(now)
+        for node_id, node in self._alarms.pop_due(now):
+            until = now + MAX_TRANSIT_TIME if node_id in self._waiting else self._until(node_id, node, now)
             if until > now:
-                self._set_alarm(node_id, node, until)
+                self._alarms.set(node_id, node, until)
                 continue
-            self._lost.append(now)
+            self._pacing.went_down(now)
             session = node.session
             self._lose(node_id, node, now)
             if session is not None:
@@ -443,11 +366,7 @@ class Presence:
         for node in self._nodes.values():
             if node.state == NodeState.NODE_STATE_DOWN:
                 continue
-            # A heartbeat that was read after the pause, and before this call, has set a new deadline already.
-            unheard = min(seconds, now - node.heard)
-            node.deadline = max(node.deadline + unheard, earliest)
-            node.due += unheard
-            node.alive_until += unheard
+            node.postpone(seconds, earliest, now)
             if seconds > GRACE * self.period:
                 # The workers have given up on this manager, and need time to find it again.
                 node.expected = now
@@ -462,7 +381,7 @@ class Presence:
             if node is not None and node.state == NodeState.NODE_STATE_UNKNOWN:
                 self._put(node_id, node, min(node.deadline, now))
 
-    def _lose(self, node_id: str, node: _Node, now: float) -> None:
+    def _lose(self, node_id: str, node: NodeTimers, now: float) -> None:
         """Mark an unreachable node DOWN, and decide when its tasks may be replaced."""
         reason = "it did not return after its daemon stopped" if node.restarts else "its heartbeats failed to come"
         is_new = node.expected > -math.inf
@@ -470,67 +389,26 @@ class Presence:
         seen_to_fail = is_new and node_id in self._unreachable()
         if is_new:
             replace_after = node.expected + (UNKNOWN_GRACE * self.asked_period if seen_to_fail else LEADER_FOUND_WITHIN)
-        if not node.restarts and not seen_to_fail and self._is_majority_unreachable(now):
-            if node.turn is None:
-                node.turn = self._suspicion.next_turn(now, len(self._nodes))
-            self._doubted[node_id] = node
-            replace_after = max(replace_after, node.turn)
+        if not node.restarts and not seen_to_fail and self._suspicion.is_majority_unreachable(now):
+            replace_after = max(replace_after, self._suspicion.doubt(node_id, node, now))
             reason = "it is unreachable, like most nodes: the leader may be cut off itself"
         else:
-            self._doubted.pop(node_id, None)
-            node.turn = None
+            self._suspicion.clear(node_id)
         if is_new and self._told_by > now:
             replace_after, reason = max(replace_after, self._told_by), _NOT_TOLD
         counts = not (is_new or node.restarts or node.turn is not None)
-        node.loss, node.deadline = Loss(max(node.heard, node.quiet, node.expected), replace_after, counts), now
+        node.loss, node.deadline = Loss(node.silent_since, replace_after, counts), now
         self._down(node_id, node, reason)
 
-    def _is_majority_unreachable(self, now: float) -> bool:
-        """Whether most nodes are unreachable.
-
-        Overdue nodes count too, so that the first node to time out is treated like the last.
-        """
-        if now >= self._counted + _COUNT_EVERY:
-            unreachable = answering = 0
-            for node_id, node in self._nodes.items():
-                if node_id == self._own_node_id or node.restarts:
-                    continue
-                if node.state == NodeState.NODE_STATE_DOWN:
-                    unreachable += node.loss is not None and node.deadline > now - AT_ONCE
-                elif _is_missing(node) or _is_overdue(node, now):
-                    unreachable += 1
-                else:
-                    answering += 1
-            self._counted, self._was_majority_unreachable = now, is_most(unreachable, answering)
-        return self._was_majority_unreachable
-
-    def _expect_doubted(self, now: float) -> None:
-        """Handle a worker that reconnected without a restart. Nodes that became unreachable with it may follow shortly.
-
-        Mark those nodes UNKNOWN, as a new leader does, before the returned worker stops routing to their tasks. Each
-        node gets this second chance once.
-        """
-        for node_id, node in self._doubted.items():
-            if node.state == NodeState.NODE_STATE_DOWN and not node.second_chance:
-                node.second_chance, node.expected = True, now
-                self._put(node_id, node, now + UNKNOWN_GRACE * self.period)
-                self._move(node_id, node, NodeState.NODE_STATE_UNKNOWN, "no contact since other nodes reconnected")
-
-    def _end_suspicion(self, now: float) -> None:
+    def _review_suspicion(self, now: float) -> None:
         """Stop staggering task replacement if most nodes are reachable again."""
-        self._doubted_returned, self._checked_doubted_at = False, now
-        if is_most(len(self._doubted), self.ready - (self.state(self._own_node_id) == NodeState.NODE_STATE_READY)):
-            return
-        self._suspicion.end()
-        doubted, self._doubted = self._doubted, {}
         latest = max(now + LEADER_FOUND_WITHIN, self._told_by)
-        for node_id, node in doubted.items():
-            node.turn = None
+        for node_id, node in self._suspicion.review(now).items():
             if node.loss is not None and node.loss.replace_after > latest:
                 node.loss = node.loss._replace(replace_after=latest)
                 self._changed(node_id, node.state, "its heartbeats failed to come")
 
-    def _until(self, node_id: str, node: _Node, now: float) -> float:
+    def _until(self, node_id: str, node: NodeTimers, now: float) -> float:
         """Return when to check the node again. It has expired unless that time is in the future."""
         until = max(node.deadline, node.alive_until)
         if until > now:
@@ -538,70 +416,34 @@ class Presence:
         for_delay = until + allowing_for(0.0, self.delay.at(now))
         for_distance = node.deadline + RECONNECT_ROUND_TRIPS * self._round_trips.get(node_id, 0.0)
         # The delay fades, so the node is checked again soon.
-        until = min(max(for_delay, for_distance), now + _MAX_TRANSIT_TIME)
-        if node.state != NodeState.NODE_STATE_READY and self._is_mass_return(now):
-            until = max(until, min(self._came + GRACE * self.asked_period, node.deadline + MAX_RETURN))
-        while self._lost and self._lost[0] <= now - 1:
-            self._lost.popleft()
-        return max(until, self._lost[0] + 1) if len(self._lost) >= self._many() else until
-
-    def _is_mass_return(self, now: float) -> bool:
-        """Whether many nodes were missing, and some of them are still reconnecting."""
-        if self.missing >= self._many():
-            self._returning = True
-        elif now > self._came + GRACE * self.asked_period:
-            self._returning = False
-        return self._returning
-
-    def _many(self) -> float:
-        return max(MANY, MANY_PART * len(self._nodes))
+        until = min(max(for_delay, for_distance), now + MAX_TRANSIT_TIME)
+        if node.state != NodeState.NODE_STATE_READY:
+            until = max(until, self._pacing.queued_until(node.deadline, self.missing, GRACE * self.asked_period, now))
+        return max(until, self._pacing.next_down_at(now))
 
     def next_alarm(self) -> float | None:
-        """When to call `expire` next. Alarms that heartbeats have outdated are moved or dropped first."""
-        while self._alarms:
-            at, node_id = self._alarms[0]
-            node = self._nodes.get(node_id)
-            if node is None or node.alarm != at or node.state == NodeState.NODE_STATE_DOWN:
-                heapq.heappop(self._alarms)
-            elif node.deadline > at:
-                heapq.heappop(self._alarms)
-                self._set_alarm(node_id, node, node.deadline)
-            else:
-                return at
-        return None
+        """When to call `expire` next."""
+        return self._alarms.earliest()
 
-    def _down(self, node_id: str, node: _Node, reason: str) -> None:
+    def _down(self, node_id: str, node: NodeTimers, reason: str) -> None:
         node.session = None
         self._move(node_id, node, NodeState.NODE_STATE_DOWN, reason)
 
-    def _move(self, node_id: str, node: _Node, state: State, reason: str) -> None:
+    def _move(self, node_id: str, node: NodeTimers, state: State, reason: str) -> None:
         if node.state != state:
-            self.missing -= _is_missing(node)
+            self.missing -= node.is_missing
             node.state, node.restarts = state, False
-            self.missing += _is_missing(node)
+            self.missing += node.is_missing
             if state != NodeState.NODE_STATE_DOWN:
                 node.loss = None
             self._changed(node_id, state, reason)
 
-    def _put(self, node_id: str, node: _Node, deadline: float) -> None:
+    def _put(self, node_id: str, node: NodeTimers, deadline: float) -> None:
         """Set the node's deadline. A later deadline needs no heap update, because an early alarm is rescheduled."""
         self._nodes[node_id] = node
         node.deadline = deadline
         if not node.alarm or node.state == NodeState.NODE_STATE_DOWN or deadline < node.alarm:
-            self._set_alarm(node_id, node, deadline)
-
-    def _set_alarm(self, node_id: str, node: _Node, at: float) -> None:
-        node.alarm = at
-        if at < math.inf:
-            heapq.heappush(self._alarms, (at, node_id))
-
-
-def _is_missing(node: _Node) -> bool:
-    return node.state in _MISSING and not node.restarts
-
-
-def _is_overdue(node: _Node, now: float) -> bool:
-    return now > node.due + _MAX_TRANSIT_TIME or node.quiet > -math.inf
+            self._alarms.set(node_id, node, deadline)
 
 
 def _resumes(session: Session | None, session_id: str) -> bool:

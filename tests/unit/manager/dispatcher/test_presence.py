@@ -4,7 +4,8 @@ from random import Random
 
 import pytest
 
-from flota.manager.dispatcher.liveness.presence import SESSIONS_PER_WINDOW, WINDOW, Presence
+from flota.manager.dispatcher.liveness.node_timers import SESSIONS_PER_WINDOW, WINDOW
+from flota.manager.dispatcher.liveness.presence import Presence
 from flota.rpc.errors import FailedPrecondition, ResourceExhausted
 from flota.v1.types_pb2 import NodeState
 

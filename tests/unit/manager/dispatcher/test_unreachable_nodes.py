@@ -7,7 +7,7 @@ import grpc.aio
 import pytest
 
 from flota.base.traffic.idle_times import IdleTimes
-from flota.manager.dispatcher.liveness import presence
+from flota.manager.dispatcher.liveness import node_timers, presence
 from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import PermissionDenied
@@ -39,7 +39,8 @@ async def test_a_follower_reports_its_unreachable_workers_to_the_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(presence, "SPACING", 300)
-    monkeypatch.setattr(presence, "_MAX_TRANSIT_TIME", 60)
+    for module in (presence, node_timers):
+        monkeypatch.setattr(module, "MAX_TRANSIT_TIME", 60)
     monkeypatch.setattr(IdleTimes, "seconds", lambda self, peer: 5.0 if peer == "ipv4:10.0.0.1:1" else 0.1)
     async with DispatcherSwarm(tmp_path, period=1).serving() as swarm:
         for name in ("w1", "w2"):
