@@ -112,24 +112,24 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     def managers_changed(self) -> None:
         """Handle a change of the Raft membership, which causes no store event."""
         if self._term is not None:
-            self._term.check_managers()
+            self._term.sessions.check_managers()
 
     def knows_managers(self, node_id: str) -> bool:
         """Whether the node's worker has received the current list of managers. False if that is unknown."""
-        return self._term is not None and self._term.knows_managers(node_id)
+        return self._term is not None and self._term.sessions.knows_managers(node_id)
 
     def usage(self, node_id: str) -> NodeUsage | None:
         """Return the node's last reported resource usage, if any."""
-        return self._term.usage.get(node_id) if self._term is not None else None
+        return self._term.heartbeats.usage.get(node_id) if self._term is not None else None
 
     async def refresh_usage(self) -> None:
         """Call this before `usage`, because a swarm's only node sends no regular heartbeats."""
         if self._term is not None:
-            await self._term.refresh_usage()
+            await self._term.heartbeats.refresh_usage()
 
     def clones(self, node_id: str) -> list[str]:
         """Addresses of machines that run a copy of the node's disk, as far as this leader knows."""
-        return self._term.clones(node_id) if self._term is not None else []
+        return self._term.sessions.clones(node_id) if self._term is not None else []
 
     def image_holders(self) -> ImageHolders | None:
         """Which nodes have which images; None while this manager does not lead."""
@@ -165,40 +165,40 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         ended), AlreadyExists (the caller is a clone).
         """
         caller = current_caller()
-        with self._term.keeps_waiting(caller.node_id) if self._term is not None else nullcontext():
+        with self._term.sessions.keeps_waiting(caller.node_id) if self._term is not None else nullcontext():
             term = await self._fresh()
-        session = term.open_session(caller, request)
+        session = term.sessions.open(caller, request)
         try:
-            async for message in term.session_messages(session):
+            async for message in term.sessions.messages(session):
                 yield message
         finally:
-            term.close_session(session)
+            term.sessions.close(session)
 
     async def ReportClone(self, request: ReportCloneRequest, context: Any) -> ReportCloneResponse:
         """Raises Unavailable."""
-        self._now().report_clone(current_caller())
+        self._now().sessions.report_clone(current_caller())
         return ReportCloneResponse()
 
     def silent(self, node_id: str, seconds: float) -> None:
         """Record that a node's connection has been idle for `seconds`. Ignored unless this manager leads."""
         if self._term is not None:
-            self._term.silent(node_id, seconds)
+            self._term.heartbeats.silent(node_id, seconds)
 
     async def TellSilentNodes(self, request: TellSilentNodesRequest, context: Any) -> TellSilentNodesResponse:
         """Raises Unavailable."""
         term = self._now()
         for node in request.nodes:
-            term.silent(node.node_id, node.silent.ToNanoseconds() / 1e9)
+            term.heartbeats.silent(node.node_id, node.silent.ToNanoseconds() / 1e9)
         return TellSilentNodesResponse()
 
     async def EndSession(self, request: EndSessionRequest, context: Any) -> EndSessionResponse:
         """Raises Unavailable, FailedPrecondition (the session is over)."""
-        self._now().end_session(current_caller().node_id, request.session_id)
+        self._now().sessions.leave(current_caller().node_id, request.session_id)
         return EndSessionResponse()
 
     async def AnnounceRestart(self, request: AnnounceRestartRequest, context: Any) -> AnnounceRestartResponse:
         """Raises Unavailable, FailedPrecondition (the session is over)."""
-        await self._now().announce_restart(current_caller().node_id, request.session_id)
+        await self._now().sessions.announce_restart(current_caller().node_id, request.session_id)
         return AnnounceRestartResponse()
 
     async def Heartbeat(self, request: HeartbeatRequest, context: Any) -> HeartbeatResponse:
@@ -212,9 +212,9 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         usage = request.usage if request.HasField("usage") else None
         images = request.images if request.HasField("images") else None
         term = self._now()
-        period = term.heartbeat(node_id, request.session_id, description, usage, images, ask)
-        response = heartbeat_response(period, self._clock.now(), term.absent_nodes)
-        response.pause = term.is_paused
+        period = term.heartbeats.record(node_id, request.session_id, description, usage, images, ask)
+        response = heartbeat_response(period, self._clock.now(), term.heartbeats.absent_nodes)
+        response.pause = term.heartbeats.is_paused
         return response
 
     async def Reports(self, reports: AsyncIterator[WorkerReport], context: Any) -> AsyncIterator[ReportAnswer]:
@@ -222,7 +222,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         node_id = current_caller().node_id
         stream: ReportStream = ReportStream(
             lambda request: self._heartbeat(node_id, request, stream.ask_for_heartbeat if request.may_pause else None),
-            lambda request: self._now().confirm_assignments(
+            lambda request: self._now().streams.confirm(
                 node_id, request.session_id, request.sequence, request.cached_task_ids
             ),
             lambda request: self._now().update_status(node_id, request.session_id, request.updates),
@@ -233,7 +233,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     async def Assignments(self, request: AssignmentsRequest, context: Any) -> AsyncIterator[AssignmentsMessage]:
         """Raises Unavailable, FailedPrecondition (the session is over)."""
         term = await self._fresh()
-        async for message in term.assignment_messages(current_caller().node_id, request.session_id):
+        async for message in term.streams.messages(current_caller().node_id, request.session_id):
             for piece in fragments(message):
                 yield piece
 

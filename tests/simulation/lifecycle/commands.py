@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from flota.client import waiting
 from flota.client.errors import NotConverged
-from flota.manager.dispatcher import term
+from flota.manager.dispatcher import heartbeats
 from flota.manager.operations.updates.load import set_scale
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.nodes.reboots import is_pending
@@ -58,7 +58,7 @@ def play(history: History, *, until_rest: bool = False, operator=None) -> Record
     # Idle polls by the failure detector, and parsing the same template again, would take much of the processor time.
     with (
         patch.multiple(waiting, last_lines=no_logs, time=SimpleNamespace(monotonic=now)),
-        patch.object(term, "_POLL_INTERVAL", inf),
+        patch.object(heartbeats, "_POLL_INTERVAL", inf),
         patch.object(task_templates, "Template", cache(task_templates.Template)),
     ):
         return virtual_time.run(main())

@@ -225,7 +225,7 @@ class RoutingMachine(Machine):
         await asyncio.sleep(1)
         if self._session is not None:
             term, session_id = self._session
-            term.end_session(self.id, session_id)
+            term.sessions.leave(self.id, session_id)
         await self.lose_power()
         await asyncio.sleep(_BOOT_TIME)
         await self.describe(shutting_down=False, boot_id=str(now()))

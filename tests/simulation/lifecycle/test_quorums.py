@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from flota.manager.dispatcher import term
+from flota.manager.dispatcher import heartbeats
 from flota.specs.access.ownership import STACK
 from flota.v1 import control_pb2 as api
 from flota.v1.reboots_pb2 import NodeReboot
@@ -79,7 +79,7 @@ class Cluster:
 
 @asynccontextmanager
 async def three_nodes():
-    with patch.object(term, "_POLL_INTERVAL", inf):
+    with patch.object(heartbeats, "_POLL_INTERVAL", inf):
         async with LifecycleSwarm(seed=0).alive(3) as swarm:
             yield (Cluster(swarm),)
 

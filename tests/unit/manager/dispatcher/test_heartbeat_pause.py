@@ -13,8 +13,8 @@ from flota.base.deadlines import MAX_HEARTBEAT_PAUSE
 from flota.manager.clocks.clock import SteadyClock
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.dispatcher import dispatcher as dispatcher_module
+from flota.manager.dispatcher.heartbeats import Heartbeats
 from flota.manager.dispatcher.liveness.presence import Presence
-from flota.manager.dispatcher.term import Term
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.auth.callers import Caller
 from flota.v1.auth_pb2 import Caller as Kind
@@ -46,7 +46,7 @@ class Worker:
         self.contact = Contact()
         listener = Mock(find_quicker_manager=lambda _: asyncio.Event().wait())
         self.session = Session(Mock(), listener, Mock(), description, self.contact)
-        self.stream = swarm.dispatcher._term.open_session(self._caller, SessionRequest())
+        self.stream = swarm.dispatcher._term.sessions.open(self._caller, SessionRequest())
         self.session.id, self.session._reports = self.stream.id, ReportStream(self)
         beating = self.session._heartbeat(description.current, Mock(create_task=asyncio.create_task))
         self.tasks = [asyncio.create_task(work) for work in (self.session._reports.run(), beating)]
@@ -151,7 +151,7 @@ async def test_the_only_node_is_down_when_its_worker_has_ended(leading):
         own = await swarm.join("m1")
         await asyncio.sleep(600)
         await cancel(*own.tasks)
-        swarm.dispatcher._term.close_session(own.stream)
+        swarm.dispatcher._term.sessions.close(own.stream)
         await asyncio.sleep(3.1)
         assert swarm.state("m1") == DOWN
 
@@ -170,7 +170,7 @@ async def test_the_only_nodes_worker_and_manager_notice_that_the_other_hangs(lea
 @on_virtual_time
 async def test_a_tasks_peak_of_memory_during_a_pause_is_reported_once(leading, monkeypatch):
     reported = []
-    monkeypatch.setattr(Term, "_record_task_memory", lambda _, __, usage: reported.append(usage.task_memory.used))
+    monkeypatch.setattr(Heartbeats, "_record_task_memory", lambda _, __, usage: reported.append(usage.task_memory.used))
     async with leading() as swarm:
         own = await swarm.join("m1")
         reported.clear()
@@ -226,7 +226,7 @@ async def test_an_unanswered_report_shows_the_only_node_that_its_manager_hangs(l
 async def test_the_old_connections_last_heartbeat_does_not_leave_the_new_one_paused(leading):
     async with leading() as swarm:
         own = await swarm.join("m1")
-        swarm.dispatcher._term.heartbeat("m1", own.stream.id, ask=lambda: None)
+        swarm.dispatcher._term.heartbeats.record("m1", own.stream.id, ask=lambda: None)
         await swarm.join("w1")
         await asyncio.sleep(60)
         assert swarm.state("m1") == READY
@@ -252,7 +252,7 @@ async def test_a_deadline_that_becomes_earlier_is_met_exactly(leading, checks, l
         await swarm.join("m1")
         (await swarm.join("w1")).is_cut_off = True
         presence = swarm.dispatcher._term._presence
-        deadline = swarm.dispatcher._term._poll_at + left
+        deadline = swarm.dispatcher._term.heartbeats._poll_at + left
         presence._put("w1", presence._nodes["w1"], deadline)
         await asyncio.sleep(2)
         assert min(abs(at - deadline) for at in checks) < 0.002

@@ -57,21 +57,21 @@ class ServerAndClient:
         self.loops["leader"] = [asyncio.create_task(self.term.run())]
 
     async def connect(self, node_id, applies_in=0, **request):
-        session = self.term.open_session(Caller(Kind.CALLER_WORKER, node_id), SessionRequest(**request))
+        session = self.term.sessions.open(Caller(Kind.CALLER_WORKER, node_id), SessionRequest(**request))
         self.sessions[node_id] = session.id
 
         async def beat():
             while True:
-                period = self.term.heartbeat(node_id, session.id)
+                period = self.term.heartbeats.record(node_id, session.id)
                 await asyncio.sleep(0.9 * period)
 
         async def follow():
-            async for message in self.term.assignment_messages(node_id, session.id):
+            async for message in self.term.streams.messages(node_id, session.id):
                 await asyncio.sleep(applies_in)
                 for change in message.changes:
                     self.gets_traffic[change.peer.task_id] = change.peer.ready
                     self.desired[change.task.id] = change.task.desired_state
-                self.term.confirm_assignments(node_id, session.id, message.results_in)
+                self.term.streams.confirm(node_id, session.id, message.results_in)
 
         self.loops[node_id] = [asyncio.create_task(beat()), asyncio.create_task(follow())]
         await asyncio.sleep(2)
@@ -165,7 +165,7 @@ def test_a_stop_waits_for_a_slow_restart_while_another_task_serves(another_serve
             if another_serves:
                 await scene.create(task("t2", "w1", "n1", state=RUNNING))
             await scene.stall("w2", 0)
-            await scene.term.announce_restart("w2", scene.sessions["w2"])
+            await scene.term.sessions.announce_restart("w2", scene.sessions["w2"])
             await asyncio.sleep(20)
             await scene.stop_task("t1")
             await asyncio.sleep(30)
@@ -190,7 +190,7 @@ def test_a_stop_waits_for_a_restarting_node_unless_it_is_refused_for_its_release
         async with running() as scene:
             await scene.create(task("t2", "w1", "n1", state=RUNNING))
             await scene.stall("w2", 0)
-            await scene.term.announce_restart("w2", scene.sessions["w2"])
+            await scene.term.sessions.announce_restart("w2", scene.sessions["w2"])
             await refuse_if(scene, "under another leader")
             for name in ("w1", "leader"):
                 await scene.stall(name, 0)
@@ -213,7 +213,7 @@ def test_a_machine_that_stops_answering_during_a_restart_is_down(answered, unans
     async def story():
         async with running() as scene:
             await scene.stall("w1", 0)
-            await scene.term.announce_restart("w1", scene.sessions["w1"])
+            await scene.term.sessions.announce_restart("w1", scene.sessions["w1"])
             for scene.machine_answers, seconds in [(answered, 5), (False, unanswered)] * 2:
                 await asyncio.sleep(seconds)
                 assert not runs_without_daemon(scene.w1)
@@ -231,7 +231,7 @@ def test_a_task_with_a_lease_is_probed_unless_a_restart_is_going_to_end_it(resta
             await scene.create(writer)
             await scene.stall("w1", 0)
             if restarts:
-                await scene.term.announce_restart("w1", scene.sessions["w1"])
+                await scene.term.sessions.announce_restart("w1", scene.sessions["w1"])
             await asyncio.sleep(3)
             assert sorted(scene.probes[0]["w2"]) == (["t1"] if restarts else ["t1", "writer"])
 
@@ -242,7 +242,7 @@ def test_a_drain_gives_up_a_stopped_daemon_only_when_its_machine_no_longer_answe
     async def story():
         async with running() as scene:
             await scene.stall("w1", 0)
-            await scene.term.announce_restart("w1", scene.sessions["w1"])
+            await scene.term.sessions.announce_restart("w1", scene.sessions["w1"])
             for scene.machine_answers, seconds in (True, 330), (False, 15):
                 await asyncio.sleep(seconds)
                 drained = Node(status=scene.w1.status, spec={"availability": "NODE_AVAILABILITY_DRAIN"})
@@ -259,7 +259,7 @@ def test_a_dead_machine_is_down_as_quickly_after_the_leader_has_stalled(stall):
             asyncio.get_running_loop().jump(stall)
             # These are read before the leader's own timers fire.
             for node_id, session_id in scene.sessions.items():
-                scene.term.heartbeat(node_id, session_id)
+                scene.term.heartbeats.record(node_id, session_id)
             await scene.stall("w1", 3.4)
             assert scene.w1.status.state == DOWN
 
@@ -271,7 +271,7 @@ def test_a_held_task_is_stopped_before_the_orchestrator_presumes_so_if_the_wait_
         async with running() as scene:
             await scene.create(task("t2", "w1", "n1", state=RUNNING))
             await scene.stall("w2", 0)
-            await scene.term.announce_restart("w2", scene.sessions["w2"])
+            await scene.term.sessions.announce_restart("w2", scene.sessions["w2"])
             await scene.stop_task("t1")
             scene.store._proposer.propose = lambda _: asyncio.Event().wait()
             await asyncio.sleep(STOP_TIMEOUT - 5)
@@ -333,7 +333,7 @@ def test_the_only_node_stays_ready_through_a_pause_of_its_machine(phase, pause):
             await scene.stall("m1", 0)
             asyncio.get_running_loop().jump(pause)
             await asyncio.sleep(0.4)
-            scene.term.heartbeat("m1", scene.sessions["m1"])
+            scene.term.heartbeats.record("m1", scene.sessions["m1"])
             await asyncio.sleep(1)
             assert scene.store.nodes.get("m1").meta.version.index == version
 
