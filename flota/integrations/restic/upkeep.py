@@ -1,7 +1,8 @@
 """What follows a backup: the check of its repository, and the retention."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
@@ -10,50 +11,66 @@ from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.outcome import Outcome
 from flota.integrations.restic.repository import APPEND_ONLY, LONG_TIMEOUT, STALL_TIMEOUT, Repository
 from flota.integrations.restic.snapshots import from_listed
-from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot
+from flota.v1.backups_pb2 import BackUpResponse, BackupSnapshot, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
 
 CHECK_FAILED = "the check of its repository failed"
 
 
-async def tend(
-    repository: Repository,
-    plan: BackupPlan,
-    made: BackUpResponse,
-    scheduled_by: str,
-    check: bool,
-    full_check: bool = False,
-    protected: Collection[str] = (),
-    has_diverged: Callable[[BackupSnapshot], bool] = lambda backup: False,
-    is_of_former: Callable[[BackupSnapshot, BackupSnapshot], bool] = lambda backup, new: False,
-    precedes_loss: Callable[[BackupSnapshot], bool] = lambda backup: False,
-) -> None:
-    """After a backup: if `check`, verify a tenth of the data, or all with `full_check`. Then apply the retention.
+@dataclass(frozen=True)
+class Spared:
+    """The backups that retention keeps, whatever the plan's counts are."""
 
-    Records the outcome in `made`. Retention applies only to backups of the same swarm and service, and of
-    the new backup's origin or `former_origins`. It keeps the backups whose ids are `protected`, those
-    from before a possible loss of data, and those that have diverged from the volume or swarm. `is_of_former` finds
-    those of a swarm that has been replaced.
+    # Their ids, such as that of the last backup that passed a restore test.
+    protected: Collection[str] = ()
+    # Whether a backup is from before a possible loss of data.
+    precedes_loss: Callable[[BackupSnapshot], bool] = lambda backup: False
+    # Whether a backup has a state that the volume or swarm lacks.
+    has_diverged: Callable[[BackupSnapshot], bool] = lambda backup: False
+    # Whether a backup is of a swarm that the new backup's has replaced. It stays only for a while (retention.py).
+    is_of_former: Callable[[BackupSnapshot, BackupSnapshot], bool] = lambda backup, new: False
+
+
+async def tend(repository: Repository, request: SaveVolumeRequest, made: BackUpResponse, spared: Spared) -> None:
+    """After a backup: list the repository, check it if `request` asks for that, and apply the retention.
+
+    Records the outcome in `made`. A step that fails or finds damage is the last, so that nothing is removed from a
+    repository that is in doubt.
     """
-    counts = {period: count for period in retention.PERIODS if (count := getattr(plan, f"keep_{period}"))}
-    expires = bool(counts and scheduled_by)
-    if scheduled_by and repository.access.volume and not counts:
-        made.expiry_refused = False
-    # Listing a repository that keeps every scheduled backup may take minutes, so leave that to the weekly check.
-    if scheduled_by and not (check or expires):
+    is_scheduled = bool(request.scheduled_by)
+    expires = is_scheduled and bool(_counts(request.plan))
+    if is_scheduled and not expires:
+        if repository.access.volume:
+            made.expiry_refused = False
+        # Listing a repository that keeps every scheduled backup may take minutes, so leave that to the weekly check.
+        if not request.check:
+            return
+    made.check_postponed = request.check
+    listed = await _list_all(repository, made)
+    if listed is None:
         return
-    made.check_postponed = check
+    if request.check and not await check_data(repository, made, request.full_check):
+        return
+    if expires:
+        with noted(made, "the removal of old ones failed"):
+            await expire(repository, _expired(repository, request, made, listed, spared), made)
+
+
+def _counts(plan: BackupPlan) -> dict[str, int]:
+    """Return the plan's `keep-*` counts that are set, by period."""
+    return {period: count for period in retention.PERIODS if (count := getattr(plan, f"keep_{period}"))}
+
+
+async def _list_all(repository: Repository, made: BackUpResponse) -> Sequence[Any] | None:
+    """Return restic's list of snapshots, or None if any cannot be read. Records the outcome in `made`."""
     with noted(made, "the earlier ones could not be listed"):
         # The cache may still have a snapshot that the target has lost.
         listed, unreadable = await Repository(repository.access).listed()
         made.listed.SetInParent()
         made.listed.unreadable.extend(unreadable)
-        if unreadable or (check and not await check_data(repository, made, full_check)) or not expires:
-            return
-        with noted(made, "the removal of old ones failed"):
-            kept = {*protected, *(backup.id for backup in map(from_listed, listed) if precedes_loss(backup))}
-            expired = _expired(repository, made, listed, scheduled_by, counts, kept, has_diverged, is_of_former)
-            await expire(repository, expired, made)
+        if not unreadable:
+            return listed
+    return None
 
 
 async def check_data(repository: Repository, made: BackUpResponse, is_full: bool) -> bool:
@@ -95,26 +112,26 @@ async def _damage(repository: Repository, *command: str) -> str:
 
 
 def _expired(
-    repository: Repository,
-    made: BackUpResponse,
-    listed: Sequence[Any],
-    scheduled_by: str,
-    counts: Mapping[str, int],
-    protected: Collection[str],
-    has_diverged: Callable[[BackupSnapshot], bool],
-    is_of_former: Callable[[BackupSnapshot, BackupSnapshot], bool],
+    repository: Repository, request: SaveVolumeRequest, made: BackUpResponse, listed: Sequence[Any], spared: Spared
 ) -> list[str]:
     """Return the ids of the `listed` snapshots that have expired, now that the backup `made` is written."""
     new = made.snapshot
-    groups = [(f"plan={scheduled_by}", f"origin={origin}") for origin in (new.origin, *new.former_origins)]
-    own = (one for one in listed if one.get("hostname") == new.cluster_id)
-    listed = [one for one in own if any(set(one.get("tags") or ()).issuperset(tags) for tags in groups)]
-    times = {one["id"]: datetime.fromisoformat(one["time"]) for one in listed}
-    if diverged := [backup.id for backup in map(from_listed, listed) if has_diverged(backup)]:
+    kept = {*spared.protected, *(backup.id for backup in map(from_listed, listed) if spared.precedes_loss(backup))}
+    series = [one for one in listed if _is_in_series(one, new, request.scheduled_by)]
+    times = {one["id"]: datetime.fromisoformat(one["time"]) for one in series}
+    backups = list(map(from_listed, series))
+    if diverged := [backup.id for backup in backups if spared.has_diverged(backup)]:
         lacking = "writes that the volume may lack" if repository.access.volume else "a state that the managers lack"
         _add_warning(made, f"retention keeps backups with {lacking}: {len(diverged)}, up to {diverged[-1][:8]}")
-    former = {backup.id for backup in map(from_listed, listed) if is_of_former(backup, new)}
-    return sorted(retention.expired(times, new.id, counts, diverged, former) - {*protected})
+    former = {backup.id for backup in backups if spared.is_of_former(backup, new)}
+    return sorted(retention.expired(times, new.id, _counts(request.plan), diverged, former) - kept)
+
+
+def _is_in_series(listed: Any, new: BackupSnapshot, scheduled_by: str) -> bool:
+    """Whether retention applies to a snapshot: it is of the new backup's swarm, service, and origin or a former one."""
+    tags = set(listed.get("tags") or ())
+    is_of_origin = any(f"origin={origin}" in tags for origin in (new.origin, *new.former_origins))
+    return listed.get("hostname") == new.cluster_id and f"plan={scheduled_by}" in tags and is_of_origin
 
 
 async def expire(repository: Repository, ids: Sequence[str], made: BackUpResponse) -> None:

@@ -10,29 +10,22 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.integrations.restic.snapshots import choose
 from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
-from flota.manager.eligibility.eligibility import next_task
-from flota.manager.homes.placement import home_writes, homes
-from flota.manager.homes.states import lineages
-from flota.manager.homes.states.reports import wait_for_report
 from flota.manager.nodecalls.calls import only
 from flota.manager.operations import Operations
 from flota.manager.operations.swarm.backup_targets import find_target, remove_target, repository_of
-from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.backups import in_place, ownership
 from flota.manager.volumes.backups.finder import Finder, not_found, restore_request, services_of
 from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs, Cause
+from flota.manager.volumes.backups.locations import check_name, node_for_services, opening_node, permitted_target
 from flota.manager.volumes.backups.passwords import store_target
 from flota.manager.volumes.backups.restore_tests import RestoreTests, copied_group
-from flota.manager.volumes.backups.series import on_request, planned, running_task
-from flota.manager.volumes.copies.plan import is_ready, why_no_failover
+from flota.manager.volumes.backups.restored_volumes import check_restorable, take_homes, until_reported
+from flota.manager.volumes.backups.series import on_request, running_task
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound, Unavailable
+from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.errors import BadValue, SpecError
-from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.nodes.node_names import node_name
-from flota.specs.rollout.lifecycle import runs_or_will_run
-from flota.specs.rules.mounts import check_mount
 from flota.specs.volumes.backup_paths import normalized
 from flota.specs.volumes.backup_rules import check_plan
 from flota.v1 import backups_pb2_grpc
@@ -64,10 +57,6 @@ from flota.v1.backups_pb2 import (
 )
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import BackupPlan
-from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
-
-# The timeout in seconds for a node to report a restored volume.
-_REPORT_TIMEOUT = 60.0
 
 
 class BackupCalls(backups_pb2_grpc.BackupsServicer):
@@ -115,7 +104,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
     async def BackUp(self, request: BackUpRequest, context: Any) -> BackUpResponse:
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, Unavailable (the node)."""
         location, options = request.location, request.options
-        target = await self._target(location)
+        target = await permitted_target(self._store, location)
         series = on_request(self._store, target.name, location.volume, location.node_id)
         if options.before or options.after:
             if not is_admin(caller := current_caller()):
@@ -129,7 +118,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
 
     async def ListBackups(self, request: BackupLocation, context: Any) -> ListBackupsResponse:
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, Unavailable (the node)."""
-        target = await self._target(request)
+        target = await permitted_target(self._store, request)
         return await self._finder.list(self._node(request, target), target, request.volume)
 
     async def RemoveBackups(self, request: RemoveBackupsRequest, context: Any) -> Empty:
@@ -137,22 +126,22 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         if not request.ids or not all(request.ids):
             raise InvalidArgument("no backup is named: give its id")
         location = request.location
-        target = await self._target(location)
-        node, repositories = self._node(location, target), [repository_of(self._store, target, location.volume)]
+        target = await permitted_target(self._store, location)
+        node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
         async with self._jobs.turn(target.name, location.volume):
             listing = await self._finder.list(node, target, location.volume)
-            stored = [[*listing.snapshots, *(BackupSnapshot(id=one.id) for one in listing.unreadable)]]
-            if not (location.volume or all(any(one.id.startswith(id) for one in stored[0]) for id in request.ids)):
+            backups, images = [*listing.snapshots, *_unreadable(listing)], []
+            of_images = copy.deepcopy(repository)
+            of_images.images = True
+            if not location.volume and not all(any(one.id.startswith(id) for one in backups) for id in request.ids):
                 # The problem of the swarm's backups also names the unreadable snapshots of its images.
-                repositories.append(images := copy.deepcopy(repositories[0]))
-                images.images = True
-                listing = await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", images, type(listing))
-                stored.append([BackupSnapshot(id=one.id) for one in listing.unreadable])
+                method = f"{NODE_SERVICE}ListSnapshots"
+                images = _unreadable(await self._jobs.nodes.ask(node.id, method, of_images, ListBackupsResponse))
             with not_found(location.volume, target):
-                ids = [choose([one for found in stored for one in found], id).id for id in request.ids]
-            for repository, found in zip(repositories, stored, strict=True):
-                if own := [one.id for one in found if one.id in ids]:
-                    forget = ForgetSnapshotsRequest(repository=repository, ids=own)
+                ids = [choose([*backups, *images], id).id for id in request.ids]
+            for place, stored in ((repository, backups), (of_images, images)):
+                if named := [one.id for one in stored if one.id in ids]:
+                    forget = ForgetSnapshotsRequest(repository=place, ids=named)
                     await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ForgetSnapshots", forget, Empty)
             await self._finder.note_unreadable(node, target, location.volume, removed=ids)
         return Empty()
@@ -160,40 +149,39 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
     async def RestoreVolume(self, request: RestoreVolumeRequest, context: Any) -> RestoreVolumeResponse:
         """Raises AlreadyExists, and the same errors as ListBackups."""
         location, name = request.location, request.name
-        _check_name(location.volume)
-        _check_name(name)
-        target = await self._target(location)
+        check_name(location.volume)
+        check_name(name)
+        target = await permitted_target(self._store, location)
         if (request.whole_set or request.in_place) and name != location.volume:
             raise InvalidArgument("--set and --in-place restore volumes under their own names: leave out the new name")
         if request.in_place:
             return await in_place.restore(self._jobs, target, request)
-        _check_restorable(self._store, name)
+        check_restorable(self._store, name)
         node = await self._restore_node(location, target)
         async with self._finder.holding(node, target, location.volume, request.snapshot_id, request.whole_set) as found:
-            restores = [(volume, name if volume == location.volume else volume, one) for volume, one in found.items()]
-            for volume, new_name, one in restores:
-                _check_name(new_name)
-                _check_restorable(self._store, new_name)
+            # The other volumes of a set keep their names.
+            new_names = {volume: name if volume == location.volume else volume for volume in found}
+            for volume, new_name in new_names.items():
+                check_name(new_name)
+                check_restorable(self._store, new_name)
                 if not request.snapshot_id:
                     readers = services_of(new_name, self._store)
-                    ownership.check_readers({volume: one}, readers, self._store, ownership.FOR_RESTORE)
-            for volume, new_name, one in restores:
-                restore = restore_request(self._store, target, volume, one, new_name)
-                await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
+                    ownership.check_readers({volume: found[volume]}, readers, self._store, ownership.FOR_RESTORE)
+            for volume, new_name in new_names.items():
+                await self._restore(node, target, volume, found[volume], new_name)
         answer = RestoreVolumeResponse(
             snapshot=found.pop(location.volume), others=found, hostname=node.description.hostname
         )
-        names = [new_name for _, new_name, _ in restores]
-        for new_name in names:
-            await self._until_reported(new_name, node)
-        await self._store.update(lambda tx: _take_homes(tx, names, node))
+        for new_name in new_names.values():
+            await until_reported(self._store, new_name, node)
+        await self._store.update(lambda tx: take_homes(tx, list(new_names.values()), node))
         return answer
 
     async def ListBackupFiles(self, request: ListBackupFilesRequest, context: Any) -> AsyncIterator[BackupFiles]:
         """Raises the same errors as ListBackups."""
         location, paths = request.location, _paths(request.paths)
-        _check_name(location.volume)
-        target = await self._target(location)
+        check_name(location.volume)
+        target = await permitted_target(self._store, location)
         node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
         # Release the repository before the listing, so that a slow reader does not hold up backups.
         async with self._finder.holding(node, target, location.volume, request.snapshot_id, whole_set=False) as found:
@@ -203,20 +191,22 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
                 yield BackupFiles.FromString(part)
 
     async def RestoreFiles(self, request: RestoreFilesRequest, context: Any) -> RestoreVolumeResponse:
-        """Raises the same errors as RestoreVolume."""
+        """Restore some files into a new volume, or without a name in place. Raises the errors of RestoreVolume."""
         location, volume, name = request.location, request.location.volume, request.name
-        _check_name(volume)
+        check_name(volume)
         if not (paths := _paths(request.paths)):
             raise InvalidArgument("no file is named: give its path")
         if name == volume:
             raise InvalidArgument(f"some files cannot take the place of volume {volume}: choose another name")
-        target = await self._target(location)
+        target = await permitted_target(self._store, location)
         if name:
-            _check_name(name)
-            _check_restorable(self._store, name)
+            check_name(name)
+            check_restorable(self._store, name)
         node = self._node(location, target) if name else in_place.node_for_files(volume, location.node_id, self._store)
         asked = SnapshotFilesRequest(repository=repository_of(self._store, target, volume), paths=paths)
-        asked.name, asked.in_place = name or in_place.overwritten_name(volume, self._jobs.clock.now()), not name
+        asked.in_place = not name
+        # In place, the new volume gets the files that are overwritten.
+        asked.name = name or in_place.overwritten_name(volume, self._jobs.clock.now())
         async with self._finder.holding(node, target, volume, request.snapshot_id, whole_set=False) as found:
             if not request.snapshot_id:
                 readers = services_of(name or volume, self._store)
@@ -233,17 +223,16 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
 
     async def UndoRestore(self, request: UndoRestoreRequest, context: Any) -> RestoreVolumeResponse:
         """Raises InvalidArgument, NotFound, FailedPrecondition."""
-        _check_name(request.name)
+        check_name(request.name)
         await self._store.catch_up()
         return await in_place.undo(self._jobs, request.name)
 
     async def restore_on_node(self, location: BackupLocation, snapshot_id: str, name: str) -> BackupSnapshot:
         """Restore and return one backup, ignoring volumes on other nodes. Raises the same errors as RestoreVolume."""
-        target = await self._target(location)
+        target = await permitted_target(self._store, location)
         node, volume = self._node(location, target), location.volume
         async with self._finder.holding(node, target, volume, snapshot_id, whole_set=False) as found:
-            restore = restore_request(self._store, target, volume, found[volume], name)
-            await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
+            await self._restore(node, target, volume, found[volume], name)
         return found[volume]
 
     async def adopt(self, name: str, node: Node, with_home: bool) -> None:
@@ -251,15 +240,15 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
 
         With `with_home`, also record the node as the volume's home.
         """
-        await self._until_reported(name, node)
+        await until_reported(self._store, name, node)
         if with_home:
-            await self._store.update(lambda tx: _take_homes(tx, [name], node))
+            await self._store.update(lambda tx: take_homes(tx, [name], node))
 
     async def VerifyBackup(self, request: VerifyRequest, context: Any) -> VerifyResponse:
         """Raises the same errors as ListBackups."""
         location = request.location
-        _check_name(location.volume)
-        target = await self._target(location)
+        check_name(location.volume)
+        target = await permitted_target(self._store, location)
         _check_command(request.command)
         try:
             series = on_request(self._store, target.name, location.volume, "")
@@ -271,98 +260,35 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
     async def VerifyCopy(self, request: VerifyRequest, context: Any) -> VerifyResponse:
         """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition."""
         location = request.location
-        _check_name(location.volume)
+        check_name(location.volume)
         await self._store.catch_up()
         group = copied_group(location.volume, self._store)
         check_stack(current_caller(), stack_of(group.service.spec.annotations), f"the volume {location.volume}")
         _check_command(request.command)
         return await self._tests.of_copy(group, location.node_id, request.command)
 
+    def _node(self, location: BackupLocation, target: BackupTarget) -> Node:
+        return opening_node(self._store, location, target, self._jobs.own_node_id)
+
     async def _restore_node(self, location: BackupLocation, target: BackupTarget) -> Node:
         """Choose the node to restore on. Prefer one that may run the volume's services and can see the backups."""
         default = self._node(location, target)
-        services = services_of(location.volume, self._store)
-        ready = sorted(filter(is_ready, self._store.nodes), key=lambda node: (node.id != default.id, node.id))
-        tasks = list(map(next_task, services))
-        able = (node for node in ready if not any(why_no_failover(task, node, self._store) for task in tasks))
-        stored = (task for service in services for task in self._store.tasks.by("service", service.id))
-        unplaced = (task for task in stored if not task.node_id and runs_or_will_run(task))
-        waiting = homes.mounting(location.volume, unplaced)
-        planned_node = homes.node_for_restore(location.volume, waiting[0], self._store) if waiting else None
-        suitable = planned_node or next(able, default)
-        if location.node_id or not services or suitable.id == default.id:
-            return default
-        with suppress(FlotaError):
-            if (await self._finder.list(suitable, target, location.volume)).snapshots:
-                return suitable
+        suitable = default if location.node_id else node_for_services(self._store, location.volume, default)
+        if suitable.id != default.id:
+            with suppress(FlotaError):
+                if (await self._finder.list(suitable, target, location.volume)).snapshots:
+                    return suitable
         return default
 
-    async def _until_reported(self, name: str, node: Node) -> None:
-        """Wait until the node reports the volume. A task placed earlier would get an empty volume on another node."""
-
-        def is_reported() -> bool:
-            return any(holder.id == node.id for holder in self._store.nodes.by("volume", name))
-
-        if not await wait_for_report(self._store, is_reported, _REPORT_TIMEOUT):
-            raise Unavailable(
-                f"volume {name} is restored on {node.description.hostname}, which has not reported it yet: "
-                "use it only when `flota volume ls` shows it"
-            )
-
-    async def _target(self, location: BackupLocation) -> BackupTarget:
-        """Return the location's backup target, after checking the caller's right to the volume."""
-        await self._store.catch_up()
-        if location.volume:
-            _check_name(location.volume)
-        plans = [one for one in planned(self._store).values() if one.volume == location.volume]
-        if not is_admin(caller := current_caller()):
-            own = [one.service for one in plans if one.service is not None and location.target in ("", one.plan.to)]
-            if not own:
-                raise needs_role(caller, "a backup that no service plans")
-            for service in own:
-                check_stack(caller, stack_of(service.spec.annotations), f"the volume {location.volume}")
-        if location.target:
-            return find_target(self._store, location.target)
-        names = {one.plan.to for one in plans} or {target.name for target in self._store.backup_targets}
-        if not names:
-            raise FailedPrecondition("the swarm has no backup target: make one with `flota backup target create`")
-        if len(names) > 1:
-            raise InvalidArgument(f"no backup target is named: choose one of {', '.join(sorted(names))}")
-        return find_target(self._store, names.pop())
-
-    def _node(self, location: BackupLocation, target: BackupTarget) -> Node:
-        """Choose the node that opens the repository.
-
-        A directory target may exist only on the node of the last backup.
-        """
-        if location.node_id:
-            if (node := self._store.nodes.get(location.node_id)) is None:
-                raise NotFound.of("node", location.node_id)
-            return node
-        known = (one for one in self._store.backup_statuses if one.volume == location.volume)
-        ids = [status.node_id for status in known if status.target == target.name]
-        ids += [node.id for node in self._store.nodes.by("volume", location.volume)]
-        nodes: list[Node] = [
-            *filter(None, map(self._store.nodes.get, [*ids, self._jobs.own_node_id])),
-            *self._store.nodes,
-        ]
-        # A volume that is restored on a drained node could not be used.
-        return min(
-            nodes,
-            key=lambda node: (
-                node.status.state != NodeState.NODE_STATE_READY,
-                node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE and not target.url.startswith("/"),
-            ),
-        )
+    async def _restore(self, node: Node, target: BackupTarget, volume: str, backup: BackupSnapshot, name: str) -> None:
+        """Have the node restore a backup of `volume` as `name`."""
+        request = restore_request(self._store, target, volume, backup, name)
+        await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", request, Empty)
 
 
-def _check_name(name: str) -> None:
-    if not name or "{{" in name:
-        raise InvalidArgument.of("volume name", name, "a name without templates is needed")
-    try:
-        check_mount(Mount(type=Mount.TYPE_VOLUME, source=name, target="/data"))
-    except SpecError as error:
-        raise InvalidArgument(diagnostic_of(error)) from None
+def _unreadable(listing: ListBackupsResponse) -> list[BackupSnapshot]:
+    """Return the unreadable backups in the form that `choose` takes."""
+    return [BackupSnapshot(id=one.id) for one in listing.unreadable]
 
 
 def _paths(paths: Sequence[str]) -> list[str]:
@@ -391,64 +317,3 @@ def _with_options(plan: BackupPlan, options: BackupPlan) -> BackupPlan:
     except SpecError as error:
         raise InvalidArgument(diagnostic_of(error)) from None
     return changed
-
-
-def _check_restorable(tables: ReadTables, name: str) -> None:
-    _check_free(tables, name)
-    _check_no_copy(tables, name)
-
-
-def _check_free(tables: ReadTables, name: str, but: str = "") -> None:
-    """Raise AlreadyExists if a node other than `but` has, or is about to have, a volume of this name.
-
-    Removed nodes do not count.
-    """
-    kept = (home.node_id for home in tables.volume_homes.by("name", name) if not homes.is_missing(home, tables))
-    for node in [*tables.nodes.by("volume", name), *filter(None, map(tables.nodes.get, kept))]:
-        if node.id != but:
-            raise AlreadyExists(
-                f"volume {name} exists on {node.description.hostname}, and a restore replaces nothing: "
-                "choose another name, or first remove that volume or its lost node"
-            )
-
-
-def _check_no_copy(tables: ReadTables, name: str) -> None:
-    """Raise AlreadyExists if the lost volume has a copy.
-
-    The copy is probably newer than the backup, and the restored volume's sync cycles would overwrite it.
-    """
-    for node in tables.nodes.by("volume", f"{name}.copy") if tables.volume_homes.by("name", name) else ():
-        raise AlreadyExists(
-            f"volume {name} has a copy on {node.description.hostname}: go on from it with `flota volume promote "
-            f"{shell_words(name)}` (then --in-place can restore a backup), or restore under another name"
-        )
-
-
-def _take_homes(tx: Transaction, names: Sequence[str], node: Node) -> None:
-    """Make the node the home of all the volumes atomically, so that a waiting task gets all of them at once."""
-    for name in names:
-        _take_home(tx, name, node)
-
-
-def _take_home(tx: Transaction, name: str, node: Node) -> None:
-    """Make the node the restored volume's home, with a new epoch. Tasks that wait for the lost volume then use it."""
-    try:
-        _check_free(tx, name, but=node.id)
-    except AlreadyExists:
-        raise AlreadyExists(
-            f"volume {name} is restored on {node.description.hostname}, but meanwhile another node has got one of "
-            "that name, which tasks may use instead: see `flota volume ls`"
-        ) from None
-    stored = tx.volume_homes.by("name", name)
-    reported = (tx.nodes.get(node.id) or node).description.volumes
-    if not stored and not any(one.name == name and one.options for one in reported):
-        # Create a home, without which the volume could not move to a node that may run its service. A volume with
-        # driver options never moves.
-        tx.create(home_writes.first_home(name, node, tx))
-    for home in stored:
-        changed = copy.deepcopy(home)
-        # Raise the epoch even on the same node, so that copies of the former data count as older.
-        changed.epoch += 1
-        changed.node_id, changed.hostname = node.id, node_name(node)
-        lineages.take(changed, tx)
-        tx.update(changed)

@@ -21,7 +21,7 @@ from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.snapshots import unreadable_text
-from flota.integrations.restic.upkeep import tend
+from flota.integrations.restic.upkeep import Spared, tend
 from flota.manager.clocks.clock import Clock, timestamp
 from flota.manager.homes.placement.users import services_naming
 from flota.manager.homes.states import lineages
@@ -313,19 +313,12 @@ class BackupJobs:
             if self._images is not None:
                 await self._images.save(request, made)
             await repository.save(file.fileno(), snapshot, request.scheduled_by)
-        is_later = partial(swarm_history.lacks, history)
-        await tend(
-            repository,
-            request.plan,
-            made,
-            request.scheduled_by,
-            request.check,
-            request.full_check,
-            (),
-            is_later,
-            is_of_former,
-            partial(precedes_loss, new=snapshot, size_baseline=request.size_baseline),
+        spared = Spared(
+            precedes_loss=partial(precedes_loss, new=snapshot, size_baseline=request.size_baseline),
+            has_diverged=partial(swarm_history.lacks, history),
+            is_of_former=is_of_former,
         )
+        await tend(repository, request, made, spared)
         if self._images is not None:
             await self._images.tend(request, made)
         return made

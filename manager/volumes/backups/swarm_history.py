@@ -1,7 +1,12 @@
 """Recognizes the backups of the swarm that were made after the snapshot from which the managers were restored.
 
 Each backup is a state in a history like that of a volume (flota/specs/volumes/history.py). The history is in the store,
-so it goes back in time with the managers.
+so it goes back in time with the managers. For example:
+
+1. The swarm makes the backups A1, A2 and A3, all on the branch A.
+2. The managers are restored from a disk snapshot of the time of A1. Their history now ends there.
+3. The new process has not begun A, so its next backup is B2, on a new branch.
+4. The history (A1, B2) lacks A2 and A3. They have a state that the managers have lost, so retention keeps them.
 """
 
 import secrets
@@ -18,14 +23,15 @@ class SwarmBranches:
     """The branches that this process has begun. It continues no others."""
 
     def __init__(self) -> None:
+        # By the id of a status: the state of the last backup that this process has made.
         self._heads: dict[str, VolumeHistory.Branch] = {}
 
     def advance(self, tables: ReadTables, status: BackupStatus, now: float) -> None:
         """Add the state of the next backup to `status`."""
         history = history_of(status, tables)
         last = head(history)
-        branch_id = last.id if self._heads.get(status.id) == last else secrets.randbits(48)
-        history = advanced(history, branch_id)
+        is_own_branch = self._heads.get(status.id) == last
+        history = advanced(history, last.id if is_own_branch else secrets.randbits(48))
         status.history.CopyFrom(history)
         self._heads[status.id] = head(history)
 
@@ -33,8 +39,9 @@ class SwarmBranches:
 def history_of(status: BackupStatus, tables: ReadTables) -> VolumeHistory:
     """Return the stored history, or the beginning of one.
 
-    A history counts from the time at which a user added the target or recovered the swarm. That puts the backups of an
-    earlier history before its beginning, and restored managers arrive at the same beginning again.
+    A history's count does not begin at 0, but at the Unix time at which a user added the target or recovered the swarm.
+    It grows by one with each backup, so the backups of an earlier history have lower counts. Restored managers compute
+    the same beginning again.
     """
     if status.history.branches:
         return status.history
@@ -45,6 +52,5 @@ def history_of(status: BackupStatus, tables: ReadTables) -> VolumeHistory:
 
 def lacks(history: VolumeHistory, backup: BackupSnapshot) -> bool:
     """Whether the backup was made since the history began, but is not a part of it."""
-    if not history.branches or backup.branch_count <= history.branches[0].count:
-        return False
-    return not compare(of_backup(backup), State(backup.origin, history)).is_contained
+    is_since_beginning = bool(history.branches) and backup.branch_count > history.branches[0].count
+    return is_since_beginning and not compare(of_backup(backup), State(backup.origin, history)).is_contained

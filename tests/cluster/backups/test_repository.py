@@ -13,8 +13,8 @@ from flota.integrations.restic import repository as module
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
-from flota.integrations.restic.upkeep import tend
-from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot
+from flota.integrations.restic.upkeep import Spared, tend
+from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
 from tests.cluster.waiting import wait_until
 
@@ -41,7 +41,12 @@ async def test_retention_removes_only_old_backups_of_the_same_swarm_plan_and_ori
     unrelated = [await save(plan=""), await save(origin="earlier"), *[await save(swarm="other") for _ in range(3)]]
     _oldest, *newest = [await save() for _ in range(3)]
     made = BackUpResponse(snapshot=newest[-1])
-    await tend(repository, BackupPlan(keep_last=2), made, "db", check=True, full_check=True)
+    await tend(
+        repository,
+        SaveVolumeRequest(plan=BackupPlan(keep_last=2), scheduled_by="db", check=True, full_check=True),
+        made,
+        Spared(),
+    )
     assert (made.error, made.fully_checked) == ("", True)
     left = await repository.snapshots()
     assert [one.id[:8] for one in left] == [one.id[:8] for one in (*unrelated, *newest)]
@@ -53,7 +58,10 @@ async def test_retention_keeps_a_protected_backup(repository, tmp_path):
         await repository.save(tmp_path / "data", snapshot, "db")
     tested, _, newest = await repository.snapshots()
     await tend(
-        repository, BackupPlan(keep_last=1), BackUpResponse(snapshot=snapshot), "db", False, protected=[tested.id]
+        repository,
+        SaveVolumeRequest(plan=BackupPlan(keep_last=1), scheduled_by="db"),
+        BackUpResponse(snapshot=snapshot),
+        Spared(protected=[tested.id]),
     )
     assert await repository.snapshots() == [tested, newest]
 
@@ -66,7 +74,12 @@ async def test_retention_removes_nothing_from_a_damaged_repository(repository, t
     for index in stored.glob("index/*"):
         index.unlink()
     made = BackUpResponse(snapshot=snapshot)
-    await tend(repository, BackupPlan(keep_last=1), made, "db", check=True, full_check=True)
+    await tend(
+        repository,
+        SaveVolumeRequest(plan=BackupPlan(keep_last=1), scheduled_by="db", check=True, full_check=True),
+        made,
+        Spared(),
+    )
     assert "the check of its repository failed" in made.error
     assert not made.fully_checked
     assert len(list(stored.glob("snapshots/*"))) == 2

@@ -21,7 +21,7 @@ from flota.integrations.restic import program
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.snapshots import choose
-from flota.integrations.restic.upkeep import tend
+from flota.integrations.restic.upkeep import Spared, tend
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot, SaveVolumeRequest
 from flota.v1.recovery_pb2 import Recovery
@@ -105,14 +105,19 @@ class Run:
         made = await save_volume(access, self.scratch, "thu")
         expired = {("volumes/db", self.ids[day]["volumes/db"]) for day in ("mon", "tue")}
         self.good = (self.good - expired) | {("volumes/db", made.snapshot.id[:8])}
-        await tend(repository(access, "db"), KEEP_TWO, made, "db", check=True, full_check=True)
+        await tend(
+            repository(access, "db"),
+            SaveVolumeRequest(plan=KEEP_TWO, scheduled_by="db", check=True, full_check=True),
+            made,
+            Spared(),
+        )
         self._check_report(made, expired)
 
     async def retention(self, access):
         """Expire a backup of the swarm, and its image."""
         made = BackUpResponse(snapshot={"cluster_id": "ours", "id": self.ids["wed"]["swarm"]})
         swarm, image = (("swarm", self.ids["mon"]["swarm"]), ("images", self.ids["mon"]["images"]))
-        await tend(repository(access), KEEP_TWO, made, "swarm", check=False)
+        await tend(repository(access), SaveVolumeRequest(plan=KEEP_TWO, scheduled_by="swarm"), made, Spared())
         await ImageBackups(None, None, None).tend(SaveVolumeRequest(repository=access, cluster_id="ours"), made)
         if swarm not in self.existing():
             self.good -= {swarm, image}

@@ -18,7 +18,7 @@ from flota.integrations.restic.outcome import Outcome
 from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.snapshots import choose
 from flota.integrations.restic.target_files import TargetFiles
-from flota.integrations.restic.upkeep import find_damage, tend
+from flota.integrations.restic.upkeep import Spared, find_damage, tend
 from flota.manager.volumes.backups.images import ImageBackups
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
@@ -83,11 +83,11 @@ async def test_an_unreadable_backup_is_named_stops_retention_and_can_be_removed(
         choose(listing.snapshots, "", listing.unreadable)
     assert choose(listing.snapshots, older, listing.unreadable) == listing.snapshots[0]
     made = await back_up(db)
-    await tend(db, KEEP_ONE, made, "db", check=True)
+    await tend(db, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db", check=True), made, Spared())
     assert (made.error, made.check_postponed, made.listed.unreadable) == ("", True, listing.unreadable)
     assert len(list(file.parent.iterdir())) == 3
     await db.forget([file.name])
-    await tend(db, KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(db, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db", check=True, full_check=True), made, Spared())
     assert (made.error, made.fully_checked, len(await db.snapshots())) == ("", True, 1)
 
 
@@ -177,14 +177,14 @@ async def test_an_append_only_bucket_has_good_backups_that_do_not_expire(refused
     await back_up(repository(directory, "db"))
     rules[refused], db = REFUSED, repository(bucket, "db")
     made = await back_up(db)
-    await tend(db, KEEP_ONE, made, "db", check=False)
+    await tend(db, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db"), made, Spared())
     assert (made.error, made.warning, made.expiry_refused) == ("", "", True)
     with pytest.raises(ResticError, match=r"refuses deletions|AccessDenied"):
         await db.forget([one.id for one in await db.snapshots()])
     assert (len(await db.snapshots()), await find_damage(db)) == (2, "")
     rules.clear()
     made = await back_up(db)
-    await tend(db, KEEP_ONE, made, "db", check=False)
+    await tend(db, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db"), made, Spared())
     assert (made.HasField("expiry_refused"), made.expiry_refused, len(await db.snapshots())) == (True, False, 1)
 
 
@@ -192,7 +192,12 @@ async def test_an_append_only_bucket_has_good_backups_that_do_not_expire(refused
 async def test_no_exclusive_lock_is_left_in_a_bucket_that_deletes_nothing(directory, stored, bucket, rules, back_up):
     _, made = [await back_up(repository(directory, "db")) for _ in range(2)]
     rules["^DELETE"] = REFUSED
-    await tend(repository(bucket, "db"), KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(
+        repository(bucket, "db"),
+        SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db", check=True, full_check=True),
+        made,
+        Spared(),
+    )
     assert (made.error, made.fully_checked, made.expiry_refused) == ("", True, True)
     assert not list(stored.glob("volumes/db/locks/*"))
 

@@ -15,10 +15,10 @@ from flota.integrations.restic.keys import change_keys
 from flota.integrations.restic.outcome import Report
 from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
-from flota.integrations.restic.upkeep import find_damage, tend
+from flota.integrations.restic.upkeep import Spared, find_damage, tend
 from flota.manager.clocks.clock import SystemClock
 from flota.manager.volumes.backups import statuses
-from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupStatus, ChangeKeysRequest
+from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupStatus, ChangeKeysRequest, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
 from tests.simulation.volumes.restic import Restic
 
@@ -183,7 +183,9 @@ async def test_a_failed_check_is_reported_and_no_backup_expires(restic, reposito
     made = await back_up()
     assert not await find_damage(repository)
     restic.failing = "--read-data"
-    await tend(repository, KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(
+        repository, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db", check=True, full_check=True), made, Spared()
+    )
     assert (made.check_failed, made.fully_checked) == (True, False)
     assert "the check of its repository failed" in made.error
     assert await find_damage(repository)
@@ -202,7 +204,9 @@ async def test_a_check_that_cannot_run_is_no_damage_and_is_repeated(restic, repo
     await back_up()
     made = await back_up()
     restic.failing, restic.failure = "check", line
-    await tend(repository, KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(
+        repository, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db", check=True, full_check=True), made, Spared()
+    )
     assert (made.check_failed, made.fully_checked, made.check_postponed) == (False, False, True)
     assert (bool(made.error), bool(made.warning)) == (is_error, not is_error)
     assert not await find_damage(repository)
@@ -217,7 +221,12 @@ async def test_retention_spares_protected_and_manual_backups_and_those_of_other_
     manual = await back_up(scheduled_by="")
     others = [await back_up(**{field: "other"}) for field in ("scheduled_by", "cluster_id", "origin")]
     newest = await back_up()
-    await tend(repository, KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
+    await tend(
+        repository,
+        SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db"),
+        newest,
+        Spared(protected=[protected.snapshot.id]),
+    )
     kept = {backup.id for backup in await repository.snapshots()}
     assert kept == {made.snapshot.id for made in (protected, manual, *others, newest)}
 
@@ -273,13 +282,18 @@ async def test_no_retention_follows_a_manual_backup_or_a_plan_without_counts(
     await back_up(scheduled_by)
     made = await back_up(scheduled_by)
     restic.failing = "forget"
-    await tend(repository, plan, made, scheduled_by, check=False)
+    await tend(repository, SaveVolumeRequest(plan=plan, scheduled_by=scheduled_by), made, Spared())
     assert not made.error
 
 
 async def test_retention_keeps_a_diverged_backup_and_says_so(repository, back_up):
     diverged, _, newest = [await back_up() for _ in range(3)]
-    await tend(repository, KEEP_ONE, newest, "db", check=False, has_diverged=lambda one: one.id == diverged.snapshot.id)
+    await tend(
+        repository,
+        SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db"),
+        newest,
+        Spared(has_diverged=lambda one: one.id == diverged.snapshot.id),
+    )
     assert await kept_ids(repository) == {diverged.snapshot.id, newest.snapshot.id}
     assert "writes that the volume may lack: 1" in newest.warning
 
@@ -287,7 +301,7 @@ async def test_retention_keeps_a_diverged_backup_and_says_so(repository, back_up
 async def test_retention_keeps_the_new_backup_although_an_earlier_one_has_a_later_date(repository, back_up):
     made = await back_up()
     await back_up()
-    await tend(repository, KEEP_ONE, made, "db", check=False)
+    await tend(repository, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db"), made, Spared())
     assert made.snapshot.id in await kept_ids(repository)
 
 
@@ -298,7 +312,7 @@ async def test_retention_removes_expired_backups(restic, tmp_path, volume):
     for _ in range(2):
         made = BackUpResponse(snapshot={"cluster_id": "c1", "origin": "first"})
         await repository.save(tmp_path, made.snapshot, "db", False)
-    await tend(repository, KEEP_ONE, made, "db", check=False)
+    await tend(repository, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db"), made, Spared())
     assert await kept_ids(repository) == {made.snapshot.id}
 
 
@@ -306,7 +320,9 @@ async def test_a_failed_removal_is_not_reported_as_a_failed_check(restic, reposi
     await back_up()
     made = await back_up()
     restic.failing = "forget"
-    await tend(repository, KEEP_ONE, made, "db", check=True, full_check=True)
+    await tend(
+        repository, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db", check=True, full_check=True), made, Spared()
+    )
     assert (made.check_failed, made.fully_checked) == (False, True)
     assert "the removal of old ones failed" in made.error
 
@@ -315,7 +331,7 @@ async def test_a_failed_removal_is_not_reported_as_a_failed_check(restic, reposi
 async def test_no_more_is_checked_than_was_asked_for(restic, repository, back_up, check, failing):
     made = await back_up()
     restic.failing = failing
-    await tend(repository, KEEP_ONE, made, "db", check=check)
+    await tend(repository, SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db", check=check), made, Spared())
     assert not made.error
 
 
@@ -328,7 +344,12 @@ async def test_only_the_named_backups_are_removed(repository, back_up):
 async def test_nothing_is_pruned_if_all_expired_backups_are_protected(restic, repository, back_up):
     protected, newest = await back_up(), await back_up()
     restic.failing = "prune"
-    await tend(repository, KEEP_ONE, newest, "db", check=False, protected=[protected.snapshot.id])
+    await tend(
+        repository,
+        SaveVolumeRequest(plan=KEEP_ONE, scheduled_by="db"),
+        newest,
+        Spared(protected=[protected.snapshot.id]),
+    )
     assert not newest.error
 
 

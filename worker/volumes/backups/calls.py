@@ -29,7 +29,7 @@ from flota.integrations.restic.keys import change_keys
 from flota.integrations.restic.preparation import prepare
 from flota.integrations.restic.repository import Repository
 from flota.integrations.restic.streams import list_files
-from flota.integrations.restic.upkeep import tend
+from flota.integrations.restic.upkeep import Spared, tend
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.specs.volumes.backup_states import is_of_former, outlasts_retention, precedes_loss, set_history
 from flota.specs.volumes.volume_labels import ANONYMOUS
@@ -142,18 +142,14 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
             for job in jobs:
                 asked = job.request
                 failure = await asyncio.to_thread(self._volumes.write_errors.failure_of, job.held)
-                await tend(
-                    job.repository,
-                    asked.plan,
-                    job.made,
-                    asked.scheduled_by,
-                    asked.check,
-                    asked.full_check,
-                    asked.protected_ids,
-                    partial(outlasts_retention, newest=job.made.snapshot),
-                    is_of_former,
-                    partial(precedes_loss, new=job.made.snapshot, size_baseline=asked.size_baseline, failure=failure),
+                new = job.made.snapshot
+                spared = Spared(
+                    protected=asked.protected_ids,
+                    precedes_loss=partial(precedes_loss, new=new, size_baseline=asked.size_baseline, failure=failure),
+                    has_diverged=partial(outlasts_retention, newest=new),
+                    is_of_former=is_of_former,
                 )
+                await tend(job.repository, asked, job.made, spared)
         for job in jobs[1:]:
             jobs[0].made.others[job.volume].CopyFrom(job.made)
         return jobs[0].made
