@@ -20,13 +20,7 @@ import structlog
 
 from flota.manager.raft import core
 from flota.manager.raft.core import Raft, Ready, Role
-from flota.manager.raft.interface import (
-    NotLeader,
-    RaftConfig,
-    StateMachine,
-    Stopping,
-    TooMuchInFlight,
-)
+from flota.manager.raft.interface import NotLeader, RaftConfig, StateMachine, Stopping, TooMuchInFlight
 from flota.manager.raft.log_writer import LogWriter
 from flota.manager.raft.member_state import MemberState
 from flota.manager.raft.metrics import RaftMetrics

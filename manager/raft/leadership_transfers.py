@@ -10,11 +10,7 @@ import structlog
 from flota.base import deadlines
 from flota.manager.raft import core
 from flota.manager.raft.core import Raft, Role
-from flota.manager.raft.interface import (
-    NotLeader,
-    RaftConfig,
-    RaftError,
-)
+from flota.manager.raft.interface import NotLeader, RaftConfig, RaftError
 from flota.manager.raft.member_state import MemberState
 from flota.manager.raft.quorum_watch import QuorumWatch
 

@@ -8,9 +8,7 @@ import structlog
 
 from flota.base.background import wait_at_most
 from flota.manager.raft.core import Raft
-from flota.manager.raft.interface import (
-    Stopping,
-)
+from flota.manager.raft.interface import Stopping
 from flota.manager.raft.log_writer import LogWriter
 from flota.manager.raft.quorum_watch import QuorumWatch
 

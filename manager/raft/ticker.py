@@ -9,9 +9,7 @@ from collections.abc import Callable
 
 from flota.base import deadlines
 from flota.manager.raft.core import Raft
-from flota.manager.raft.interface import (
-    RaftConfig,
-)
+from flota.manager.raft.interface import RaftConfig
 from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.timings import Timings
 from flota.specs.rules.cluster import MAX_LEASE

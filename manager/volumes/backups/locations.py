@@ -14,10 +14,7 @@ from flota.specs.errors import SpecError
 from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import check_mount
-from flota.v1.backups_pb2 import (
-    BackupLocation,
-    BackupTarget,
-)
+from flota.v1.backups_pb2 import BackupLocation, BackupTarget
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
 
