@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import json
 import os
 from collections.abc import Callable, Collection
 from dataclasses import replace
@@ -10,10 +11,9 @@ from pathlib import Path
 
 from flota.base.files import path_checks
 from flota.base.wall_time import wall_time
-from flota.checkout.context_digests import ContextDigests
 from flota.checkout.fetching import Checkout
 from flota.checkout.output import BuildOutput
-from flota.client.images.build_context import paths_used
+from flota.client.images.build_context import digest_of, ignore_file, paths_used
 from flota.client.images.building import Options, build, default_dockerfile, is_address, read_dockerfile
 from flota.client.session import Session
 from flota.client.stacks.building import (
@@ -39,6 +39,35 @@ from flota.v1.following_pb2 import ReadCommitRequest
 
 # The name of the variable and build argument that hold the commit id.
 COMMIT = "FLOTA_COMMIT"
+
+
+class ContextDigests:
+    """The digests of one commit's build contexts. Methods raise OSError.
+
+    They are stored beside the working tree, so that an unchanged context is not read again.
+    """
+
+    def __init__(self, checkout: Checkout) -> None:
+        self._checkout, self._file = checkout, checkout.folder / "digests"
+        self._earlier: dict[str, str] = json.loads(self._file.read_bytes()) if path_checks.exists(self._file) else {}
+        self._used: dict[str, str] = {}
+
+    def digest_of(self, folder: Path, dockerfile: Path | None) -> bytes:
+        """Return the result of `build_context.digest_of`. Also raises ClientError."""
+        if not (version := self._checkout.version_of(folder)):
+            return digest_of(folder, dockerfile)
+        # The ignore file may be outside the folder.
+        rules = ignore_file(folder, dockerfile)
+        key = hashlib.sha256(
+            repr((version, rules.read_bytes() if path_checks.is_file(rules) else None)).encode()
+        ).hexdigest()
+        if key not in self._used:
+            self._used[key] = self._earlier.get(key) or digest_of(folder, dockerfile).hex()
+        return bytes.fromhex(self._used[key])
+
+    def save(self) -> None:
+        """Store the digests for the next commit."""
+        self._file.write_text(json.dumps(self._used))
 
 
 async def build_all(

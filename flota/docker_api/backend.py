@@ -1,6 +1,7 @@
 """The Docker API server's backend: gRPC calls to this machine's flota daemon."""
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterable, MutableMapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -8,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import grpc.aio
 
 from flota.base.background import cancel
-from flota.docker_api.image_warnings import ImageWarnings
 from flota.rpc.channels import local_channel
 from flota.rpc.forward import wrapped
 from flota.rpc.idempotency import IdempotentCreates
@@ -26,6 +26,32 @@ if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
     from flota.v1.logs_pb2_grpc import LogsAsyncStub
     from flota.v1.tasks_pb2_grpc import TasksAsyncStub
+
+_KEPT_WARNINGS = 256
+
+
+class ImageWarnings:
+    """The last warning for each recently resolved digest, and for each name that could not be resolved.
+
+    A warning is held until the client next creates or updates a service with that image. The response of /distribution
+    has no field for warnings, and Docker's client does not print that endpoint's errors.
+    """
+
+    def __init__(self) -> None:
+        self._warnings: OrderedDict[str, str] = OrderedDict()
+
+    def note(self, key: str, warning: str) -> None:
+        """Set the warning for a digest or name. An empty `warning` clears it."""
+        self._warnings.pop(key, None)
+        if warning:
+            self._warnings[key] = warning
+        if len(self._warnings) > _KEPT_WARNINGS:
+            self._warnings.popitem(last=False)
+
+    def take(self, image: str) -> list[str]:
+        """Return and remove the warning for a service's image."""
+        warning = self._warnings.pop(image.rpartition("@")[2], "")
+        return [warning] if warning else []
 
 
 def _never_stale(path: str, begin: Callable[..., Any], *arguments: Any, metadata: Any = (), **options: Any) -> Any:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from flota.base.wall_time import wall_time_ns
-from flota.docker_api import re2
 from flota.docker_api.translation import container
 from flota.docker_api.translation.events import Event
 from flota.rpc.errors import InvalidArgument
@@ -19,6 +18,7 @@ from flota.specs.docker_api.filters import FilterValues, Table
 from flota.specs.docker_api.swarm_filters import NETWORKS, VOLUMES, AnyNetwork
 from flota.specs.docker_api.values import parse_moment
 from flota.specs.networks.network_options import PREDEFINED
+from flota.specs.syntax.patterns import Pattern
 from flota.specs.task_states import is_terminal, task_name
 from flota.specs.volumes.volume_labels import ANONYMOUS
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
@@ -156,7 +156,7 @@ def references(wanted: FilterValues, names: Iterable[str]) -> list[str]:
     asked = []
     for value in wanted.get("reference"):
         try:
-            asked.append(re2.of_path(value))
+            asked.append(glob_pattern(value))
         except ValueError as error:
             raise InvalidArgument.of("filter reference", value, f"a pattern with * and ? is needed: {error}") from None
     return [
@@ -242,3 +242,31 @@ EVENTS: Table[Event] = {
     "type": lambda wanted, event: wanted.equals("type", event.type),
     "volume": _of("volume"),
 }
+
+
+def glob_pattern(text: str) -> Pattern:
+    """Translate a glob for RE2. As in Go's path.Match, * and ? do not match a slash. Raises ValueError."""
+    made, position = "", 0
+    while position < len(text):
+        letter = text[position]
+        position += 1
+        if letter in "*?":
+            made += "[^/]" + ("*" if letter == "*" else "")
+        elif letter == "[":
+            end = text.find("]", position + 1)
+            if end < 0:
+                raise ValueError("a ] is missing")
+            made += text[position - 1 : end + 1]
+            position = end + 1
+        elif letter == "\\":
+            if position == len(text):
+                raise ValueError("it ends too early")
+            made += _escaped(text[position])
+            position += 1
+        else:
+            made += _escaped(letter)
+    return Pattern(f"^(?:{made})$")
+
+
+def _escaped(letter: str) -> str:
+    return letter if letter.isalnum() or not letter.isascii() else f"\\{letter}"

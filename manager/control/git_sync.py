@@ -1,12 +1,15 @@
 """The RPCs for stacks that follow a Git repository. controllers/git_sync/ implements them."""
 
+import base64
+import binascii
 import copy
+import hashlib
+import hmac
 from typing import Any
 
 from flota.integrations.git import GitError
 from flota.manager.clocks.clock import timestamp
 from flota.manager.control.base import ControlBase
-from flota.manager.control.webhook_signatures import is_signed
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.repository import queue_of
 from flota.manager.controllers.stacks.planning import check_name
@@ -19,6 +22,7 @@ from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.recovery import is_isolated
 from flota.specs.rules.git_sync import check_follow
 from flota.v1 import following_pb2 as api
+from flota.v1.following_pb2 import StackWebhookRequest
 
 
 class GitSync(ControlBase):
@@ -78,7 +82,12 @@ class GitSync(ControlBase):
         """Raises NotFound."""
         stack = self._store.followed_stacks.by_name(request.name)
         secret = secret_in_effect(self._store, stack.spec.webhook_secret) if stack is not None else None
-        if stack is None or secret is None or self.followed is None or not is_signed(request, secret.spec.data.strip()):
+        if (
+            stack is None
+            or secret is None
+            or self.followed is None
+            or not _is_signed(request, secret.spec.data.strip())
+        ):
             raise NotFound("no such webhook, or a wrong signature")
         self.followed.poll_soon(stack)
         return api.StackWebhookResponse()
@@ -94,3 +103,31 @@ class GitSync(ControlBase):
         if self.followed is not None:
             self.followed.add_preparation(shown)
         return shown
+
+
+def _is_signed(request: StackWebhookRequest, secret: bytes) -> bool:
+    """Whether a push webhook has a signature by the stack's `secret`, or the secret itself.
+
+    A replayed call only makes the leader poll the repository, so timestamps are not checked.
+    """
+    if not secret:
+        return False
+    expected = hmac.new(secret, request.body, hashlib.sha256).hexdigest()
+    return (
+        hmac.compare_digest(request.signature.lower().encode(), expected.encode())
+        or hmac.compare_digest(request.token.encode(), secret)
+        or _has_standard_signature(request, secret)
+    )
+
+
+def _has_standard_signature(request: StackWebhookRequest, secret: bytes) -> bool:
+    """Verify the Standard Webhooks scheme of GitLab's signing tokens, which are `whsec_` and a key in Base64."""
+    try:
+        key = base64.b64decode(secret.removeprefix(b"whsec_"), validate=True)
+    except binascii.Error:
+        return False
+    signed = f"{request.webhook_id}.{request.webhook_timestamp}.".encode() + request.body
+    expected = b"v1," + base64.b64encode(hmac.digest(key, signed, "sha256"))
+    return bool(key) and any(
+        hmac.compare_digest(given, expected) for given in request.webhook_signature.encode().split()
+    )

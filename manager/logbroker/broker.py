@@ -1,20 +1,24 @@
-"""The Logs and LogBroker services on the leader. They pass each RPC to the current term's state (term.py)."""
+"""The Logs and LogBroker services on the leader. They pass streams to the current term's state (term.py)."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from typing import Any
+from urllib.parse import urlsplit
 
-from flota.manager.logbroker.collectors import collector_of
 from flota.manager.logbroker.missing_nodes import attribute_to_tasks
 from flota.manager.logbroker.selection import limit_to_stacks
 from flota.manager.logbroker.term import Term
+from flota.manager.orchestrator.model.tasks import log_driver_of
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable
+from flota.specs.access.ownership import queue_owner
+from flota.specs.logs import log_drivers
 from flota.v1 import logs_pb2_grpc
 from flota.v1.logs_pb2 import (
     GetLogCollectorsRequest,
     GetLogCollectorsResponse,
     ListenSubscriptionsRequest,
+    LogCollector,
     PublishLogsMessage,
     PublishLogsResponse,
     SubscribeLogsMessage,
@@ -26,6 +30,8 @@ from flota.v1.logs_pb2 import (
 ANSWER_LIMIT = 5.0
 # GetLogCollectors ignores further names.
 _MAX_SERVICES = 1000
+
+_PUBLIC_PATHS = ("", "/loki/api/v1/push", "/api/prom/push")
 
 
 class LogBroker(logs_pb2_grpc.LogsServicer, logs_pb2_grpc.LogBrokerServicer):
@@ -91,4 +97,24 @@ class LogBroker(logs_pb2_grpc.LogsServicer, logs_pb2_grpc.LogBrokerServicer):
         await self._store.catch_up()
         node_id = current_caller().node_id
         names = set(request.service_names[:_MAX_SERVICES])
-        return GetLogCollectorsResponse(collectors={name: collector_of(self._store, name, node_id) for name in names})
+        return GetLogCollectorsResponse(collectors={name: _collector_of(self._store, name, node_id) for name in names})
+
+
+def _collector_of(store: Store, service_name: str, node_id: str) -> LogCollector:
+    """Return where the service ships its logs now; empty if it has no collector, or if the node may not know it."""
+    service = store.services.by_name(service_name)
+    if service is None:
+        return LogCollector()
+    driver = log_driver_of(service.spec.task, store.cluster)
+    if driver is None or driver.name not in log_drivers.REMOTE:
+        return LogCollector()
+    options = log_drivers.collector_options(driver.name, driver.options)
+    if _has_credentials(options) and all(task.node_id != node_id for task in store.tasks.by("service", service.id)):
+        return LogCollector()
+    return LogCollector(driver=driver.name, options=options, owner=queue_owner(service.spec.annotations))
+
+
+def _has_credentials(options: Mapping[str, str]) -> bool:
+    """A URL can hold a password before its host, or a token in its path or query."""
+    path = urlsplit(options.get("loki-url", "")).path.rstrip("/")
+    return path not in _PUBLIC_PATHS or any("@" in value or "?" in value for value in options.values())

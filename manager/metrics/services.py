@@ -1,4 +1,4 @@
-"""Prometheus metrics of services: the desired and running replicas of each.
+"""Prometheus metrics of services: the desired and running replicas of each, and the runs of scheduled jobs.
 
 Only changed services are recomputed, at most once a second and one per event loop iteration, so a burst of task changes
 does not block the loop.
@@ -9,7 +9,6 @@ import asyncio
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
 from flota.base.wall_time import wall_time
-from flota.manager.metrics.schedules import ScheduleMetrics
 from flota.manager.operations.services.statuses import status_of
 from flota.manager.reports.availability import is_restarting
 from flota.manager.store import Store
@@ -17,11 +16,45 @@ from flota.manager.store.schema import StoreObject
 from flota.specs.access.ownership import STACK
 from flota.specs.defaults import mode_of
 from flota.specs.services.replicas import tasks_to_run
+from flota.specs.services.schedules import FAILURES, last_result
+from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, UpdateStatus
 
 # Seconds between polls.
 _PERIOD = 1.0
+
+
+class ScheduleMetrics:
+    """The gauges of scheduled jobs. They come from the store, so every manager has the same."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._gauges = [
+            Gauge(f"flota_schedule_{name}", text, ["service_name", "service_id"], registry=registry)
+            for name, text in (
+                ("next_run_timestamp_seconds", "The next scheduled time of a job; 0 = none."),
+                ("last_success_timestamp_seconds", "When its last successful run ended; 0 = never."),
+                ("last_run_failed", "1 if its last run failed, timed out, was missed or was refused."),
+                ("running", "1 while it has an active run."),
+            )
+        ]
+        # Names by service id.
+        self._shown: dict[str, str] = {}
+
+    def show(self, service_id: str, service: Service | None) -> None:
+        """Update a service's gauges. `service` is None if it has been removed."""
+        if service is None or not is_scheduled(service):
+            if (name := self._shown.pop(service_id, None)) is not None:
+                for gauge in self._gauges:
+                    gauge.remove(name, service_id)
+            return
+        name = self._shown[service_id] = service.spec.annotations.name
+        status = service.schedule_status
+        last = last_result(status)
+        failed = last is not None and last.state in FAILURES
+        values = (status.next_at.seconds, status.succeeded_at.seconds, failed, status.HasField("active"))
+        for gauge, value in zip(self._gauges, values, strict=True):
+            gauge.labels(name, service_id).set(value)
 
 
 class ServiceMetrics:

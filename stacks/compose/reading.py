@@ -11,11 +11,10 @@ from typing import Any
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
-from flota.specs.syntax.yaml_depth import MAX_DEPTH, TOO_DEEP, limited_parser
+from flota.specs.syntax.yaml_depth import MAX_DEPTH, TOO_DEEP, DepthLimitedScanner, limited_parser
 from flota.stacks.compose.limits import NODES, TEXT, VALUES, left_of, limited, spend
 from flota.stacks.compose.tree import Items, Map, Place, WrittenFloat, WrittenInt
 from flota.stacks.compose.value_warnings import NO_BREAK, WEB_SPACE, note_quotes
-from flota.stacks.compose.yaml_tabs import TabScanner
 from flota.stacks.errors import ComposeError
 
 _TAG = "tag:yaml.org,2002:"
@@ -38,6 +37,9 @@ _MAX_NUMBER = 100
 _MAX_KEY = 1024
 _ONLY_IN_JSON = re.compile("[\x7f-\x9f\u2028\u2029\ufffe\uffff]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
+
+_BLANK = " \t"
+_LINE_END = "\0\r\n\x85\u2028\u2029"
 
 
 @limited()
@@ -253,3 +255,37 @@ class _Builder:
             if not isinstance(source, Map):
                 self._fail(node, "<< takes a mapping or a list of mappings, such as <<: *defaults")
         return list(sources)
+
+
+class TabScanner(DepthLimitedScanner):
+    """Treats tabs within a line as spaces, as YAML specifies. ruamel.yaml rejects them outside quotes and brackets.
+
+    YAML forbids tabs only as indentation. Editors leave them after values and before comments, and users align values
+    with them.
+    """
+
+    def scan_to_next_token(self) -> None:
+        """Skip blanks, comments and line breaks."""
+        if not self.allow_simple_key:
+            # The position is after a key or value, so these blanks are not indentation.
+            self.reader.forward(self._blanks())
+        super().scan_to_next_token()
+        while self.reader.peek() == "\t" and self.reader.peek(length := self._blanks()) in f"#{_LINE_END}":
+            # A line without content needs no indentation.
+            self.reader.forward(length)
+            super().scan_to_next_token()
+
+    def scan_plain_spaces(self, indent: Any, start_mark: Any) -> Any:
+        """Scan the blanks between the words of an unquoted value, or after it."""
+        length = self._blanks()
+        blanks = self.reader.prefix(length)
+        if "\t" not in blanks:
+            return super().scan_plain_spaces(indent, start_mark)
+        self.reader.forward(length)
+        return super().scan_plain_spaces(indent, start_mark) if self.reader.peek() in _LINE_END else [blanks]
+
+    def _blanks(self) -> int:
+        length = 0
+        while self.reader.peek(length) in _BLANK:
+            length += 1
+        return length

@@ -1,19 +1,28 @@
 """Translates `container_name`, link aliases, tmpfs options and `network_mode: host` (see stacks/additions.py)."""
 
+import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from flota.specs.errors import SpecError
 from flota.specs.findings import Severity
 from flota.specs.networks.network_options import HOST, PREDEFINED
 from flota.specs.rules.names import check_alias
+from flota.specs.services.replicas import max_replicas
 from flota.stacks.compose.tree import Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.model import Stack
-from flota.stacks.translation.host_network import conflicts
 from flota.stacks.translation.names import scoped
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackSpec
+from flota.v1.types_pb2 import PortConfig
+
+# The host in a URL, in HOST:PORT, and in a variable or flag such as DB_HOST or PGHOST.
+_HOSTS = (
+    re.compile(r"://(?:[^/@\s]*@)?([\w.-]+)(?::\d+)?(?=[/?,\s]|$)"),
+    re.compile(r"(?:^|[=,\s])([\w.-]+):\d{2,5}(?=[/,\s]|$)"),
+    re.compile(r"(?:[_-]|^PG|^DB)(?:host|hostname|addr|address)=([\w.-]+)$", re.IGNORECASE),
+)
 
 
 def additions_for(stack: Stack, service_name: str, key: str) -> StackSpec.Additions:
@@ -31,7 +40,7 @@ def collect_additions(stack: Stack, services: Map, location: SourceLocation) -> 
     for key, spec in specs.items():
         _move_tmpfs_options(stack, spec)
         if services[key].get("network_mode") == HOST:
-            conflict = next(conflicts(key, specs, services), "")
+            conflict = next(_host_network_conflicts(key, specs, services), "")
             _use_host_network(stack, spec, services[key], location.of(services, key), conflict)
     aliases = _Aliases(stack, specs)
     for key, service in services.items():
@@ -117,3 +126,40 @@ class _Aliases:
                 (attachment or added.add(target=target)).aliases.append(alias)
             elif key not in owners:
                 note(location, f"{alias} resolves to the service {min(owners)}, not to {key}", remedy=remedy)
+
+
+def _host_network_conflicts(key: str, specs: Mapping[str, ServiceSpec], services: Map) -> Iterator[str]:
+    """Yield each reason why the service `key` needs a network of its own. `specs` has the keys of `services`.
+
+    Such a service works only if its `network_mode: host` is ignored, as in Docker Swarm.
+    """
+    spec = specs[key]
+    may_share_node = max_replicas(spec) > 1 and spec.task.placement.max_replicas != 1
+    for port in spec.endpoint.ports:
+        if port.published_port not in (0, port.target_port):
+            yield f"it maps the port {port.published_port}:{port.target_port}"
+        elif port.host_address or port.interface or port.proxy_protocol:
+            yield f"port {port.target_port} has an address, an interface or the PROXY protocol"
+        elif may_share_node and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS:
+            yield f"its replicas share port {port.target_port}"
+    yield from (f"it sets the sysctl {name}" for name in sorted(spec.task.container.sysctls) if name.startswith("net."))
+    servers = {name: server for server, server_spec in specs.items() for name in _dns_names(server_spec)}
+    for client, client_spec in specs.items():
+        hosts = _named_hosts(client_spec, services[client]) & servers.keys()
+        for server in sorted({servers[host] for host in hosts} - {client}):
+            if key in (client, server):
+                yield f"{client} connects to {server} by name"
+
+
+def _dns_names(spec: ServiceSpec) -> list[str]:
+    names = [spec.annotations.name, *(alias for attachment in spec.task.networks for alias in attachment.aliases)]
+    return [*names, *(f"tasks.{name}" for name in names)]
+
+
+def _named_hosts(spec: ServiceSpec, service: Map) -> set[str]:
+    """The hosts that the service looks up in DNS, as far as its settings show."""
+    container = spec.task.container
+    texts = (*container.env, *container.command, *container.args)
+    hosts = {host for text in texts for pattern in _HOSTS for host in pattern.findall(text)}
+    hosts.update(link.partition(":")[0] for link in service.get("links", ()))
+    return hosts.difference(*map(str.split, container.hosts))

@@ -87,7 +87,7 @@ LAYERS = {
         volumes.identities volumes.histories
         volumes.filling volumes.import_records volumes.origins volumes.pruning
         volumes.transfer.system volumes.transfer.tree volumes.transfer.attributes volumes.unreadable_files
-        volumes.failure_marks volumes.held_disk volumes.write_errors volumes.store volumes.leases volumes.saved
+        volumes.failure_marks volumes.write_errors volumes.store volumes.leases volumes.saved
         runtime volumes tasks disk restore_tests building calls standalone
         host cluster process __main__
     """.split(),  # noqa: SIM905

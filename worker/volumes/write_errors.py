@@ -5,7 +5,7 @@ without an error. syncfs(2) reports the failure, but names no file. So every vol
 accepts its data. Transfers and snapshots note the errors of their own calls here.
 
 ext4 also logs a warning, as it does for harmless conditions. A new warning is therefore only a reason to sync the held
-descriptor (held_disk.py). It counts as a failure by itself if tasks may have written while no descriptor was held.
+descriptor (`HeldDisk`). It counts as a failure by itself if tasks may have written while no descriptor was held.
 A separate disk is held only while a volume is in use, so that it can be checked or removed afterwards.
 """
 
@@ -30,9 +30,45 @@ from flota.worker.runtime.filesystem import mounts
 from flota.worker.volumes import failure_marks
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.failure_marks import Mark
-from flota.worker.volumes.held_disk import HeldDisk
 from flota.worker.volumes.record import Volume
-from flota.worker.volumes.transfer import system
+from flota.worker.volumes.transfer import system, tree
+
+
+class HeldDisk:
+    """A descriptor that stays open on the file system of `directory`, so that no other program can take a write error.
+
+    Methods block, and the caller holds `lock`.
+
+    syncfs(2) reports a failed write to each descriptor that was open at the time, but to a later one only if nobody has
+    seen the error yet. The descriptor belongs to a detached copy of the mount, like a container's, so `umount`
+    succeeds. The device itself stays in use until the descriptor is closed.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._descriptor: int | None = None
+        self.lock = threading.RLock()
+        # The device that is being held, if any.
+        self.device: int | None = None
+
+    def hold(self) -> None:
+        """Raises OSError."""
+        if self._descriptor is None:
+            self._descriptor = mounts.open_detached(self._directory)
+            self.device = os.fstat(self._descriptor).st_dev
+
+    def release(self) -> None:
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+        self._descriptor = self.device = None
+
+    def sync(self) -> None:
+        """Sync the file system, with a new descriptor if none is held. Raises SyncFailed, OSError."""
+        if self._descriptor is not None:
+            system.sync_file_system(self._descriptor)
+            return
+        with tree.opened(self._directory) as descriptor:
+            system.sync_file_system(descriptor)
 
 
 class WriteErrors:

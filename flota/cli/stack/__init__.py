@@ -1,1 +1,1 @@
-"""flota.cli.stack: code shared by the `flota stack` commands: loading Compose files, printing plans and progress."""
+"""flota.cli.stack: loads the Compose files of the `flota stack` commands."""

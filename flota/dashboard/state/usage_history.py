@@ -15,7 +15,6 @@ import grpc
 from flota.base.wall_time import wall_time
 from flota.client.text.summaries import cpu_percent
 from flota.dashboard.state.periods import COARSE_SPAN, COARSE_STEP, FINE_SPAN, STEP, Period, recent
-from flota.dashboard.state.route_latency import latency_between
 from flota.dashboard.state.time_series import Line, Point, SavedLine, lowest, mean, total
 from flota.v1.releases_pb2 import RequestCounts
 from flota.v1.tasks_pb2 import RouteStats, StatsRequest, StatsResponse, TaskStats
@@ -31,6 +30,10 @@ _MAX_TASKS = 2000
 _RETRY_SECONDS = 2.0
 # Seconds for which a node's sample counts as current.
 _MAX_SAMPLE_AGE = 2.5 * STEP
+
+_AVERAGED_REQUESTS = 512
+# HAProxy rounds the average to milliseconds.
+_LATENCY_RESOLUTION = 0.001
 
 
 class Used(NamedTuple):
@@ -233,3 +236,18 @@ def _sum(many: Iterable[Used]) -> Used:
 
 def _sum_of_requests(many: Iterable[Sequence[float]]) -> Requests:
     return Requests(*map(sum, zip(*many, strict=True)))
+
+
+def latency_between(old: RouteStats, new: RouteStats) -> float:
+    """Return the mean latency of the requests between two readings, of which there must be at least one.
+
+    HAProxy reports the plain mean of a backend's first 512 requests. After that, each request replaces 1/512 of the
+    average (`swrate_add_dynamic` in its freq_ctr.h). On a quiet route, the average itself shows a slow minute as a
+    small rise that lasts for hours.
+    """
+    old_weight = min(old.requests, _AVERAGED_REQUESTS) / min(new.requests, _AVERAGED_REQUESTS)
+    old_weight *= (1 - 1 / _AVERAGED_REQUESTS) ** max(0, new.requests - max(old.requests, _AVERAGED_REQUESTS))
+    change = new.latency_seconds - old.latency_seconds
+    # Amplifying the part of the change that may come from rounding would draw spikes.
+    rounding = max(-_LATENCY_RESOLUTION, min(_LATENCY_RESOLUTION, change))
+    return max(0.0, old.latency_seconds + rounding + (change - rounding) / (1 - old_weight))

@@ -12,7 +12,6 @@ from flota.specs.docker_api import responses
 from flota.specs.docker_api.filters import FilterValues, Table
 from flota.specs.networks.network_options import PREDEFINED
 from flota.specs.task_states import short_name, slot_name, task_name
-from flota.specs.volumes.volume_use import is_dangling
 from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.types_pb2 import Volume
 
@@ -42,7 +41,7 @@ FILES: Table[Any] = {
     "names": lambda wanted, obj: wanted.equals("names", obj.spec.annotations.name),
 }
 VOLUMES: Table[Volume] = {
-    "dangling": lambda wanted, volume: wanted.is_flag("dangling", is_dangling(volume)),
+    "dangling": lambda wanted, volume: wanted.is_flag("dangling", _is_dangling(volume)),
     "driver": lambda wanted, volume: wanted.is_word("driver", volume.driver or "local"),
     "label": lambda wanted, volume: wanted.labels("label", volume.labels),
     "name": lambda wanted, volume: wanted.matches("name", volume.name),
@@ -116,3 +115,8 @@ NETWORKS: Table[AnyNetwork] = {
     "scope": _scope,
     "type": _type,
 }
+
+
+def _is_dangling(volume: Volume) -> bool:
+    """Whether it is certain that no container uses the volume, and no service names it."""
+    return not (volume.task_ids or volume.services or volume.services_unknown)

@@ -2,12 +2,14 @@
 
 A canary is worse only if the difference is both larger than allowed and statistically significant. `python -m
 bench.routes.canaries` measures how often that verdict is wrong.
+
+Both statistical tests return a z-score, which is approximately standard normal if both versions behave the same. A
+larger score means that the first sample is worse.
 """
 
 import math
 from collections.abc import Mapping
 
-from flota.specs.rollout.significance import mann_whitney, proportions
 from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
 
 MIN_REQUESTS, MAX_ERRORS, MAX_LATENCY = 100, 1.0, 2.0
@@ -46,7 +48,7 @@ def fault_of(gate: Gate, config: CanaryConfig, *, at_end: bool) -> str:
     if (
         new.errors >= (_MIN_ERRORS_AT_END if at_end else _MIN_ERRORS_EARLY)
         and _error_share(new) - _error_share(old) > allowed
-        and proportions(new.errors, new.requests, old.errors, old.requests or new.requests) >= significant
+        and _g_test(new.errors, new.requests, old.errors, old.requests or new.requests) >= significant
     ):
         return f"{_errors(gate)} in {new.requests:,} requests"
     factor = config.max_latency if config.HasField("max_latency") else MAX_LATENCY
@@ -83,18 +85,18 @@ def _slowness(gate: Gate, factor: float, significant: float, at_end: bool) -> st
     new, old = dict(gate.canary.latencies), dict(gate.baseline.latencies)
     if not (any(new.values()) and any(old.values())):
         return ""
-    if _quantile(new, 0.5) > _limit(_quantile(old, 0.5), math.sqrt(factor)) and mann_whitney(new, old) >= significant:
+    if _quantile(new, 0.5) > _limit(_quantile(old, 0.5), math.sqrt(factor)) and _mann_whitney(new, old) >= significant:
         # The canary is clearly slower, so compare it with the limit: the old latencies times `factor`. At the end of a
         # step, the canary fails unless it is significantly below the limit. During the step, it fails only if it is
         # significantly above the limit.
         shift = round(BUCKETS_PER_DOUBLING * math.log2(factor))
         at_limit = {bucket + shift: count for bucket, count in old.items()}
-        if mann_whitney(new, at_limit) >= (-significant if at_end else significant):
+        if _mann_whitney(new, at_limit) >= (-significant if at_end else significant):
             return _latencies(gate)
     slow = _limit(_quantile(old, _TAIL), factor)
     (hits, total), (old_hits, old_total) = (_beyond(counts, slow) for counts in (new, old))
     extra = hits / total - old_hits / old_total
-    if extra > _MAX_EXTRA_IN_TAIL and proportions(hits, total, old_hits, old_total) >= significant:
+    if extra > _MAX_EXTRA_IN_TAIL and _g_test(hits, total, old_hits, old_total) >= significant:
         return f"latency over {1000 * slow:,.0f} ms: {_percent(hits / total)} against {_percent(old_hits / old_total)}"
     return ""
 
@@ -143,3 +145,32 @@ def _errors(gate: Gate) -> str:
 def _latencies(gate: Gate) -> str:
     new, old = (_quantile(counts.latencies, 0.5) for counts in (gate.canary, gate.baseline))
     return f"latency: {1000 * new:,.0f} ms against {1000 * old:,.0f} ms"
+
+
+def _g_test(hits: int, total: int, other_hits: int, other_total: int) -> float:
+    """Compare two rates by the likelihood-ratio test (G-test), which is more exact than the z-test for rare events."""
+    pooled = (hits + other_hits) / (total + other_total)
+    cells = [
+        cell
+        for count, size in ((hits, total), (other_hits, other_total))
+        for cell in ((count, size * pooled), (size - count, size * (1 - pooled)))
+    ]
+    statistic = 2 * sum(observed * math.log(observed / expected) for observed, expected in cells if observed)
+    return math.copysign(math.sqrt(max(statistic, 0.0)), hits / total - other_hits / other_total)
+
+
+def _mann_whitney(counts: Mapping[int, int], other_counts: Mapping[int, int]) -> float:
+    """Compare two non-empty histograms by the Mann-Whitney U test, corrected for ties.
+
+    The test uses only ranks, so a few extreme values do not sway it.
+    """
+    size, other_size = sum(counts.values()), sum(other_counts.values())
+    total = size + other_size
+    u, others_below, ties = 0.0, 0, 0
+    for bucket in sorted({*counts, *other_counts}):
+        count, other_count = counts.get(bucket, 0), other_counts.get(bucket, 0)
+        u += count * (others_below + other_count / 2)
+        others_below += other_count
+        ties += (count + other_count) ** 3 - (count + other_count)
+    variance = size * other_size / 12 * (total + 1 - ties / (total * (total - 1)))
+    return (u - size * other_size / 2) / math.sqrt(variance) if variance > 0 else 0.0

@@ -17,10 +17,31 @@ from flota.specs.messages.enum_names import words_of
 from flota.specs.services.health_checks import parse_http_target
 from flota.specs.settings.row import Setting
 from flota.specs.syntax import rollout, units
-from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.ports import port_number
+from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration
 from flota.specs.syntax.wait_for_ports import AUTO, parse_wait_for_ports
 from flota.specs.volumes.copy_rules import MAX_COPIES
+from flota.v1.specs_pb2 import LostAfter
+
+
+def _lost_after(text: str) -> LostAfter | None:
+    """Parse a duration, or never. Return None for "default" or an empty text. Raises BadValue."""
+    if text in ("", "default"):
+        return None
+    if text == "never":
+        return LostAfter(never=True)
+    try:
+        return LostAfter(duration=duration_message(parse_duration(text)))
+    except BadValue:
+        raise BadValue(text, "a duration such as 30s or 5m is needed, or never, or default") from None
+
+
+def _lost_after_text(lost_after: LostAfter | None) -> str:
+    """The inverse of `_lost_after`."""
+    lost_after = lost_after or LostAfter()
+    if lost_after.never:
+        return "never"
+    return format_duration(nanoseconds_of(lost_after.duration)) if lost_after.HasField("duration") else "default"
 
 
 class Syntax(NamedTuple):
@@ -107,7 +128,7 @@ _SYNTAXES: Mapping[str, Syntax] = {
     "COUNT": Syntax(_count),
     "CPUS": Syntax(units.parse_cpus, units.format_cpus),
     "DURATION": Syntax(_duration, _duration_text),
-    "DURATION|never": Syntax(parse_lost_after, lost_after_text),
+    "DURATION|never": Syntax(_lost_after, _lost_after_text),
     "FLOAT": Syntax(_ratio, lambda ratio: f"{round(ratio, 6):g}"),
     "INTEGER": Syntax(_not_negative),
     "MODE": Syntax(lambda text: units.octal_mode(text, text), "{:04o}".format),

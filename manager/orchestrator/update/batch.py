@@ -9,27 +9,39 @@ resource that the new task needs, such as a host port. No old task stops before 
 """
 
 from functools import cached_property
+from typing import NamedTuple
 
 from flota.manager.clocks.clock import seconds
 from flota.manager.operations.changes import Group
 from flota.manager.operations.updates import update_status
 from flota.manager.operations.updates.decision_log import UPDATE, short
-from flota.manager.orchestrator.model.decisions import Key, Slot
+from flota.manager.orchestrator.model.decisions import Key, Slot, World
 from flota.manager.orchestrator.model.tasks import is_gone
+from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.moves.relocation import pair_of
 from flota.manager.orchestrator.readiness import task_ports
 from flota.manager.orchestrator.supervision import replacement
 from flota.manager.orchestrator.supervision.disruption import Budget
-from flota.manager.orchestrator.supervision.slots import drop
+from flota.manager.orchestrator.supervision.slots import drop, has_ended
 from flota.manager.orchestrator.update import quorum
 from flota.manager.orchestrator.update.progress import Progress, up_to_date_task
-from flota.manager.orchestrator.update.slot_order import rank_of
 from flota.manager.orchestrator.update.stalls import is_excluded
-from flota.manager.orchestrator.update.verdicts import Outcome
-from flota.specs.rollout.lifecycle import is_started_and_healthy, is_unschedulable, may_get_traffic, was_assigned
+from flota.manager.orchestrator.update.verdicts import Outcome, is_unproven
+from flota.manager.reports.availability import availability
+from flota.specs.rollout import serving
+from flota.specs.rollout.lifecycle import (
+    Phase,
+    classify,
+    is_started_and_healthy,
+    is_started_and_wanted,
+    is_unschedulable,
+    may_get_traffic,
+    was_assigned,
+)
 from flota.specs.rollout.monitoring import is_crash_looping, ran_since, stopped_at
+from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import TaskState, UpdateStatus
+from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateStatus
 
 
 class Batch:
@@ -54,7 +66,7 @@ class Batch:
         to_do = self._progress.to_do
         excluded = {slot.key: slot for slot in to_do if is_excluded(self._service, slot, self._world)}
         included = (slot for slot in to_do if slot.key not in excluded)
-        for slot in sorted(included, key=lambda slot: rank_of(slot, self._plan, self._world)):
+        for slot in sorted(included, key=lambda slot: _rank_of(slot, self._plan, self._world)):
             self._advance_slot(slot)
         self._fall_back_to_stop_first()
         if excluded and len(excluded) == len(to_do):
@@ -195,3 +207,42 @@ class Batch:
                 if not has_stopped or not self._decision.has_passed(stopped_at(task) + self._plan.delay, world):
                     nodes.add(task.node_id)
         return nodes
+
+
+class Rank(NamedTuple):
+    """A slot's place in an update. False sorts first, and an earlier field outranks the later ones."""
+
+    # Passive slots go first, or an old task would take over from the active one.
+    has_served_ports: bool
+    has_healthy_task: bool
+    # Its task has neither terminated, nor has to leave its node.
+    keeps_its_task: bool
+    is_serving: bool
+    # A task in a crash loop runs part of the time. If it counted as reliable, each new bad version could replace a
+    # healthy replica instead of the crashing one.
+    is_reliable: bool
+    # A paused node takes no new task.
+    is_on_paused_node: bool
+    has_run_long: bool
+
+
+def _rank_of(slot: Slot, plan: UpdatePlan, world: World) -> Rank:
+    """Return the slot's sort key. An update replaces the least reliable slots first.
+
+    A newer spec therefore first takes over the slots that a superseded update was changing.
+    """
+    task = slot.live[0]
+    node = world.node(task.node_id)
+    running = list(filter(is_started_and_wanted, slot.live))
+    recent = [other for other in running if is_unproven(other, max(plan.monitor, STABLE_AFTER), world.now)]
+    has_fault = any(classify(other) in (Phase.UNHEALTHY, Phase.PORTS_CLOSED) for other in running)
+    has_restarted = any(other.restarts.attempts for other in recent)
+    return Rank(
+        has_served_ports=not task.declares_ports and any(map(serving.served_ports, slot.live)),
+        has_healthy_task=slot.has_healthy_task,
+        keeps_its_task=not has_ended(task, world),
+        is_serving=any(map(serving.is_serving, slot.live)),
+        is_reliable=not has_fault and not has_restarted,
+        is_on_paused_node=node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE,
+        has_run_long=not recent,
+    )

@@ -14,8 +14,7 @@ from cryptography import x509
 from flota.manager.ca.join import renew_certificate
 from flota.node import certificate, cluster_sync, join
 from flota.node import record as records
-from flota.node.cluster_sync import ClusterSync
-from flota.node.expired_certificate import after_refusal
+from flota.node.cluster_sync import ClusterSync, after_refusal
 from flota.node.node import Node, Programs
 from flota.node.options import DaemonOptions
 from flota.node.paths import NodePaths

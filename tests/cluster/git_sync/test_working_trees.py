@@ -9,7 +9,7 @@ import pytest
 
 from flota.base.background import cancel
 from flota.checkout import fetching
-from flota.checkout.context_digests import ContextDigests
+from flota.checkout.builds import ContextDigests
 from flota.checkout.fetching import Checkout
 from flota.client.images.build_context import digest_of
 from flota.integrations.git import GitError, Remote

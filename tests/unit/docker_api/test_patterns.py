@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.docker_api.re2 import of_path
+from flota.docker_api.selection import glob_pattern
 from flota.specs.syntax.patterns import Pattern
 
 
@@ -43,8 +43,8 @@ def test_case_flags_and_character_classes() -> None:
 
 
 def test_a_star_in_an_image_pattern_does_not_match_a_slash() -> None:
-    assert of_path("my*").is_in("mysql")
-    assert not of_path("my*").is_in("my/app")
-    assert of_path("*/a?p:[0-9]").is_in("my/app:1")
-    assert of_path("a–é").is_in("a–é")
-    assert not of_path("a.p").is_in("app")
+    assert glob_pattern("my*").is_in("mysql")
+    assert not glob_pattern("my*").is_in("my/app")
+    assert glob_pattern("*/a?p:[0-9]").is_in("my/app:1")
+    assert glob_pattern("a–é").is_in("a–é")
+    assert not glob_pattern("a.p").is_in("app")

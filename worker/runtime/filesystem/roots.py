@@ -10,12 +10,15 @@ from pathlib import Path
 from flota.base.background import in_thread, to_the_end
 from flota.base.files import path_checks
 from flota.base.threads import Threads
+from flota.specs.volumes.missing_source import DOCKER_SOCKETS
 from flota.v1.types_pb2 import Mount
+from flota.worker.runtime.configuration import mount_config
 from flota.worker.runtime.container import (
+    BadContainer,
     ContainerError,
 )
 from flota.worker.runtime.execution.oci import Program
-from flota.worker.runtime.filesystem import mounts, stopped_mounts
+from flota.worker.runtime.filesystem import mounts, network_shares, rootfs_paths
 from flota.worker.runtime.filesystem.directories import Directories, unmount_and_delete
 from flota.worker.runtime.known_containers import KnownContainers
 from flota.worker.volumes.store import Volumes
@@ -61,7 +64,7 @@ class Roots:
                 await self._mounter.call(
                     self._mounter.overlay, target, self._directories.skeleton, layers, upper, work, again=True
                 )
-                await stopped_mounts.mount_all(container_id, wanted, target, self._volumes, self._mounter)
+                await _mount_all(container_id, wanted, target, self._volumes, self._mounter)
                 yield target
             except OSError as error:
                 raise ContainerError(f"the container's root could not be mounted: {error}") from None
@@ -98,3 +101,29 @@ class Roots:
             raise ContainerError(f"the container's image could not be mounted: {error}") from None
         finally:
             await to_the_end(self._threads.call(partial(unmount_and_delete, place)))
+
+
+async def _mount_all(
+    container_id: str, wanted: Sequence[Mount], root: Path, volumes: Volumes, mounter: mounts.Mounter
+) -> None:
+    """Mount a stopped container's volumes and bind mounts below `root`, parents first, for `docker cp`.
+
+    Otherwise a copy into a volume would land in the directory underneath, and be hidden once the container runs.
+
+    Volumes are first populated from the image, as at the container's start. The caller unmounts them together with
+    `root`. Raises ContainerError, OSError.
+    """
+    for mount in sorted(wanted, key=lambda one: mount_config.target(one.target).count("/")):
+        place = rootfs_paths.resolve(root, mount_config.target(mount.target))
+        if mount.type == Mount.TYPE_VOLUME and mount.source:
+            source = await volumes.use(container_id, mount, place)
+        elif mount.type == Mount.TYPE_BIND and mount.source not in DOCKER_SOCKETS:
+            source = Path((await network_shares.call(Path(mount.source), partial(mount_config.bind, mount))).source)
+            await network_shares.until_it_answers(source)
+        else:
+            # A tmpfs has lost its content, a socket has none, and image mounts are read from their own files.
+            continue
+        try:
+            await mounter.call(mounts.bind_at, source, mount.volume_subpath, place, read_only=mount.read_only)
+        except OSError as error:
+            raise BadContainer(f"cannot mount {mount.source!r} at {mount.target}: {error.strerror}") from None

@@ -13,9 +13,8 @@ from flota.dashboard.rendering.charts import charts, nice, replica_chart, reques
 from flota.dashboard.services import service_details
 from flota.dashboard.state import usage_file
 from flota.dashboard.state.periods import recent
-from flota.dashboard.state.route_latency import latency_between
 from flota.dashboard.state.time_series import Line, mean
-from flota.dashboard.state.usage_history import ALL, Figures, Requests, Used
+from flota.dashboard.state.usage_history import ALL, Figures, Requests, Used, latency_between
 from flota.dashboard.state.view_models import Views
 from flota.v1.tasks_pb2 import RouteStats, StatsResponse, TaskStats
 from tests.unit.dashboard.sample_cluster import cluster
