@@ -160,6 +160,7 @@ nav:
       - internals/images.md
       - internals/volumes.md
       - internals/overlay.md
+      - internals/admission.md
       - internals/daemon.md
       - internals/time.md
       - internals/messages.md

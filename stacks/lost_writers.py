@@ -10,15 +10,15 @@ from pathlib import PurePosixPath
 
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.writers import bound_device, data_mounts
-from flota.stacks.successors import runs_same_program
 from flota.stacks.translation.names import IMAGE
 from flota.v1.objects_pb2 import Service
 
 
 def undeclared(services: Iterable[Service], declared: Collection[str]) -> list[Service]:
     """Return those of a stack's services that a deploy has created, and that are not among the `declared` names."""
+    names = set(declared)
     deployed = (service for service in services if IMAGE in service.spec.annotations.labels)
-    return [service for service in deployed if service.spec.annotations.name not in declared]
+    return [service for service in deployed if service.spec.annotations.name not in names]
 
 
 def common_storage(new: Service, lost: Service) -> str:
@@ -41,22 +41,33 @@ def _overlap(one: str, other: str) -> bool:
     return PurePosixPath(one).is_relative_to(other) or PurePosixPath(other).is_relative_to(one)
 
 
-def refusal(new: Service, lost: Iterable[Service]) -> str:
-    """Return why the new service must not be added beside the lost ones, or ""."""
-    for service in lost:
-        if storage := common_storage(new, service):
-            name = service.spec.annotations.name
-            kind = "bind source" if storage.startswith("/") else "volume"
-            return (
-                f"it would write to {kind} {storage}, as does service {name}, which the file has lost: {ways_out(name)}"
-            )
-    return ""
+class LostWriters:
+    """The services that a file has lost, indexed by their storage, so that a whole stack is judged in linear time."""
 
+    def __init__(self, services: Iterable[Service] = (), *, is_certain: bool = True) -> None:
+        """Without `is_certain`, Docker's client has merely not sent the services yet."""
+        self.is_certain = is_certain
+        self._services = [service for service in services if not service.spec.stopped]
+        # The position of the first service that writes to a path, and of the first that writes below it.
+        self._at: dict[PurePosixPath, int] = {}
+        self._below: dict[PurePosixPath, int] = {}
+        for position, service in enumerate(self._services):
+            for path in map(PurePosixPath, _written(service)):
+                self._at.setdefault(path, position)
+                for parent in path.parents:
+                    self._below.setdefault(parent, position)
 
-def refusal_of_copy(new: Service, unsent: Iterable[Service]) -> str:
-    """Like `refusal`, for the services that Docker's client has not sent yet, and that run the same program."""
-    why = refusal(new, (service for service in unsent if runs_same_program(new.spec, service.spec)))
-    return why and f"{why} (if the file has both, repeat the deploy: Docker's client sends them in any order)"
+    def refusal(self, new: Service) -> str:
+        """Return why the new service must not be added beside the lost ones, or ""."""
+        paths = list(map(PurePosixPath, _written(new))) if self._at else []
+        positions = [self._at[one] for path in paths for one in (path, *path.parents) if one in self._at]
+        positions += [self._below[path] for path in paths if path in self._below]
+        if not positions:
+            return ""
+        lost = self._services[min(positions)]
+        name, storage = lost.spec.annotations.name, common_storage(new, lost)
+        kind = "bind source" if storage.startswith("/") else "volume"
+        return f"it would write to {kind} {storage}, as does service {name}, which the file has lost: {ways_out(name)}"
 
 
 def ways_out(name: str) -> str:

@@ -98,12 +98,19 @@ async def set_spec(
     return read
 
 
-async def check_update(session: Session, read: Service, request: UpdateServiceRequest) -> list[Finding]:
-    """Return the findings of `send_update`, or raise its error, and change nothing."""
+async def check_update(
+    session: Session, read: Service, request: UpdateServiceRequest, *, is_attempt: bool = True
+) -> list[Finding]:
+    """Return the findings of `send_update`, or raise its error, and change nothing.
+
+    The audit log has the refusal of an attempt, but not that of a preview.
+    """
 
     async def check(update: UpdateServiceRequest) -> list[Finding]:
         change = CheckChangesRequest.Change(update_service=update)
-        return findings_of(await session.control.CheckChanges(CheckChangesRequest(changes=[change])))
+        return findings_of(
+            await session.control.CheckChanges(CheckChangesRequest(changes=[change], is_attempt=is_attempt))
+        )
 
     return await _send(session, read, request, check)
 
@@ -148,6 +155,7 @@ async def check_removal(session: Session, services: Iterable[Service]) -> list[F
     """Return the findings of the removal of these services, or raise its error, and change nothing."""
     removals = (RemoveServiceRequest(service_id=service.id) for service in services)
     request = CheckChangesRequest(changes=[CheckChangesRequest.Change(remove_service=one) for one in removals])
+    request.is_attempt = True
     return findings_of(await session.control.CheckChanges(request))
 
 

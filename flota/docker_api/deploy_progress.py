@@ -17,12 +17,9 @@ from flota.docker_api.failures import HttpFailure, failure_of
 from flota.docker_api.http import BACKEND, Call
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.access.ownership import STACK
-from flota.stacks import lost_writers
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
     GetServiceRequest,
-    ListFilters,
-    ListServicesRequest,
     RemoveServiceRequest,
 )
 from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
@@ -110,7 +107,7 @@ async def on_network_list(call: Call, stack: str) -> None:
     if deploy.pruned:
         removals = [CheckChangesRequest.Change(remove_service=_removal(service)) for service in deploy.pruned]
         try:
-            await call.backend.control.CheckChanges(CheckChangesRequest(changes=removals))
+            await call.backend.control.CheckChanges(CheckChangesRequest(changes=removals, is_attempt=True))
         except grpc.aio.AioRpcError as error:
             deploy.pruned.clear()
             failure = failure_of(error)
@@ -136,17 +133,18 @@ async def on_inspection(call: Call) -> None:
     deploy, control, refusals = _of(call), call.backend.control, []
     while deploy.waiting:
         service = deploy.waiting.pop()
-        writers = (
-            await control.ListServices(
-                ListServicesRequest(filters=ListFilters(labels={STACK: service.spec.annotations.labels[STACK]}))
+        try:
+            await control.CheckChanges(
+                CheckChangesRequest(waiting_service_id=service.id, deployed_services=deploy.done, is_attempt=True)
             )
-        ).services
-        if why := lost_writers.refusal(service, lost_writers.undeclared(writers, deploy.done)):
+        except grpc.aio.AioRpcError as error:
+            if error.code() != grpc.StatusCode.FAILED_PRECONDITION:
+                raise
             await control.RemoveService(RemoveServiceRequest(service_id=service.id))
-            refusals.append((service.spec.annotations.name, why))
-    for name, why in refusals:
+            refusals.append((service.spec.annotations.name, error.details()))
+    for _, why in refusals:
         applied = [one for one in deploy.done if one not in dict(refusals)]
-        raise FailedPrecondition(f"service {name}: {why}{_applied(applied)}")
+        raise FailedPrecondition(f"{why}{_applied(applied)}")
 
 
 def _applied(names: list[str]) -> str:

@@ -112,7 +112,7 @@ async def check_external_volumes(
 ) -> None:
     """If the request is a deploy, have the leader refuse a new mount of an external volume that exists nowhere."""
     if _is_deploy(call, given, request.spec) and external_volumes(request.spec) - external_volumes(stored):
-        check = CheckChangesRequest(from_file=True)
+        check = CheckChangesRequest(from_file=True, is_attempt=True)
         if isinstance(request, CreateServiceRequest):
             check.changes.add(create_service=request)
         else:

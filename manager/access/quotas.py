@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterable, Iterator
 
 from flota.manager.access.permissions import stack_of
 from flota.manager.store import Transaction
-from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import placement_selects
 from flota.specs.services.replicas import max_replicas
 from flota.specs.stacks.stack_names import allows
@@ -48,14 +47,15 @@ def reserved_by(tx: Transaction, user: User) -> Amounts:
     return sum(_by_stack(tx, frozenset(user.stacks)).values(), Amounts())
 
 
-def check_raise(user: User, before: Amounts, after: Amounts) -> None:
-    """Raise FailedPrecondition if a sum has risen, and is above the user's cap."""
+def refusal(user: User, before: Amounts, after: Amounts) -> str:
+    """Return why a sum that has risen is above the user's cap, or ""."""
     for field, (show, word, flag) in _RESOURCES.items():
         if (cap := getattr(user.quota, field)) and after[field] > max(cap, before[field]):
-            raise FailedPrecondition(
+            return (
                 f"the stacks of user {user.name} would reserve {show(after[field])} {word}, and the quota is "
                 f"{show(cap)}: reserve less, remove a stack, or ask an admin to raise {flag}"
             )
+    return ""
 
 
 def of_spec(tx: Transaction, spec: ServiceSpec) -> Amounts:

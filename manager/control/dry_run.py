@@ -1,25 +1,32 @@
 """Dry run: checks whether all of several changes would be accepted, before the first one is made."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection
 from functools import partial
 from typing import Any
 
+from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.control.base import ControlBase, spec_of
-from flota.manager.control.services import create_as_requested, findings_of, update_as_requested
-from flota.manager.findings.change import Change, changes_in
+from flota.manager.control.services import create_as_requested, findings_of, intent_of, update_as_requested
 from flota.manager.findings.services import of_changes
-from flota.manager.homes.placement import shared_volumes
-from flota.manager.homes.preflight import external_volumes
 from flota.manager.operations import Operation
+from flota.manager.operations.admission.admission import Stage, admit_in_steps
+from flota.manager.operations.admission.change import Change, changes_in
+from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
 from flota.manager.operations.networks import networks
 from flota.manager.operations.secrets import secrets_and_configs
 from flota.manager.operations.services import services
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, PermissionDenied
+from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied
 from flota.specs.findings import to_message
+from flota.specs.messages.error_reasons import refused_change
+from flota.stacks.lost_writers import LostWriters, undeclared
 from flota.v1.control_pb2 import CheckChangesRequest, CheckChangesResponse
+from flota.v1.objects_pb2 import Service
+
+# The name of a field of CheckChangesRequest.Change, and its request.
+type _Call = tuple[str, Any]
 
 
 class Checking(ControlBase):
@@ -28,27 +35,21 @@ class Checking(ControlBase):
     async def CheckChanges(self, request: CheckChangesRequest, context: Any) -> CheckChangesResponse:
         """Apply the changes to a throwaway copy of the current state. Raises the error of the first refused change."""
         tx = (await self._fresh()).trial()
+        calls = list(map(_call_of, request.changes))
         with self._operations.begin(current_caller()) as op:
-            for change in request.changes:
-                word = change.WhichOneof("call")
-                if word is None:
-                    raise InvalidArgument("a change is of no kind that this manager knows: upgrade flota")
-                call = getattr(change, word)
-                try:
-                    await op.attempt(tx, partial(_try, op, word, call))
-                except FlotaError as error:
-                    if request.only_asks and isinstance(error, PermissionDenied):
-                        return CheckChangesResponse(denied=str(error))
-                    raise _named(error, word.partition("_")[2], _name(tx, call)) from None
-                # Yield, because a stack may be large and this event loop also sends Raft heartbeats. Later iterations
-                # may therefore see concurrent writes.
-                await asyncio.sleep(0)
+            try:
+                changes = await _admitted(tx, op, request, calls)
+            except PermissionDenied as error:
+                if request.only_asks:
+                    return CheckChangesResponse(denied=_unnamed(error))
+                # The interceptor records every denial.
+                raise
+            except FlotaError as error:
+                if request.is_attempt:
+                    _record(tx, op, calls, error)
+                raise
             if request.only_asks:
                 return CheckChangesResponse()
-            changes = changes_in(tx)
-            await _check_data_kept(tx, request, changes)
-            if request.from_file:
-                await _check_external_volumes(tx, op, changes)
             if len(changes) == len(request.changes) == 1:
                 findings = await findings_of(tx, op, changes[0], request.changes[0].update_service)
             else:
@@ -56,22 +57,58 @@ class Checking(ControlBase):
         return CheckChangesResponse(findings=to_message(findings))
 
 
-async def _check_data_kept(tx: Transaction, request: CheckChangesRequest, changes: Sequence[Change]) -> None:
-    """Apply the rules that judge all changes together. Raises FailedPrecondition."""
-    # A rollback is never refused, and a service that replaces one of Docker's stays as it is.
-    if any(one.update_service.rollback or one.create_service.defers_ports for one in request.changes):
-        return
-    for before, after in changes:
-        if after is not None and (why := shared_volumes.refusal(before, after, tx)):
-            raise _named(FailedPrecondition(why), "service", after.spec.annotations.name)
+def _call_of(change: CheckChangesRequest.Change) -> _Call:
+    if (word := change.WhichOneof("call")) is None:
+        raise InvalidArgument("a change is of no kind that this manager knows: upgrade flota")
+    return word, getattr(change, word)
+
+
+async def _admitted(tx: Transaction, op: Operation, request: CheckChangesRequest, calls: list[_Call]) -> list[Change]:
+    """Carry out the calls in `tx`, and return the changes of services. Raises the first refusal."""
+    if (waiting := tx.services.get(request.waiting_service_id)) is not None:
+        await _admit_waiting(tx, op, waiting, request.deployed_services)
+    for word, call in calls:
+        try:
+            await op.attempt(tx, partial(_try, op, word, call))
+        except FlotaError as error:
+            raise _named(error, word.partition("_")[2], _name(tx, call)) from None
+        # Yield, because a stack may be large and this event loop also sends Raft heartbeats. Later iterations may
+        # therefore see concurrent writes.
         await asyncio.sleep(0)
+    proposal = Proposal(tx, op, Origin(_intent_of_all(request)), changes := changes_in(tx))
+    for stage in () if request.only_asks else (Stage.RESULT, Stage.DRY_RUN):
+        await admit_in_steps(stage, proposal)
+    return changes
 
 
-async def _check_external_volumes(tx: Transaction, op: Operation, changes: Sequence[Change]) -> None:
-    before = [change.before.spec for change in changes if change.before is not None]
-    after = [change.after.spec for change in changes if change.after is not None]
-    if refusal := (await external_volumes.judge(after, before, tx, op.volumes_on, op.may_have_backup)).refusal:
-        raise FailedPrecondition(refusal)
+async def _admit_waiting(tx: Transaction, op: Operation, service: Service, deployed: Collection[str]) -> None:
+    """Judge a service that Docker's deploy has created, now that its whole file is known."""
+    stack = stack_of(service.spec.annotations)
+    check_stack(op.caller_in(tx), stack)
+    lost = LostWriters(undeclared(tx.services.by("stack", stack), deployed))
+    await admit_in_steps(Stage.PLAN, Proposal(tx, op, Origin(Intent.DOCKER), [Change(None, service)], lost=lost))
+
+
+def _intent_of_all(request: CheckChangesRequest) -> Intent:
+    if any(one.update_service.rollback for one in request.changes):
+        return Intent.SERVICE_ROLLBACK
+    if any(one.create_service.defers_ports for one in request.changes):
+        return Intent.MIGRATION
+    return Intent.DOCKER if request.from_file else Intent.USER_EDIT
+
+
+def _record(tx: Transaction, op: Operation, calls: list[_Call], error: FlotaError) -> None:
+    """Record the refusal as that of the call which the error names, or else of the first call."""
+    names = {(word.partition("_")[2], _name(tx, call)): word for word, call in calls}
+    kind, name = error.names.get("changed_kind", ""), error.names.get("changed_name", "")
+    if not kind:
+        kind, name = next(iter(names), ("", ""))
+    op.record_refusal(names.get((kind, name), "create_service").title().replace("_", ""), name, error)
+
+
+def _unnamed(error: FlotaError) -> str:
+    refused = refused_change(error.names, str(error))
+    return str(error) if refused is None else refused[2]
 
 
 def _named(error: FlotaError, kind: str, name: str) -> FlotaError:
@@ -94,7 +131,7 @@ def _try(op: Operation, word: str, call: Any, tx: Transaction) -> None:
         case "update_service":
             update_as_requested(tx, op, call)
         case _:
-            services.remove_service(tx, op, call.service_id, prunes=call.prunes)
+            services.remove_service(tx, op, call.service_id, Origin(intent_of(tx, call)))
 
 
 def _name(tx: Transaction, call: Any) -> str:

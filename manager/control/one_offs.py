@@ -16,6 +16,8 @@ from flota.manager.control.base import ControlBase
 from flota.manager.homes.placement.homes import follows_volumes, has_run, local_volumes, mounting
 from flota.manager.homes.placement.image_volumes import unshared_paths
 from flota.manager.nodecalls.task_lookup import resolver_of, running_task
+from flota.manager.operations.admission.admission import Stage, admit
+from flota.manager.operations.admission.proposal import Origin, Proposal
 from flota.manager.operations.images.registries import check_registry_allowed
 from flota.manager.operations.images.registry_logins import login_for
 from flota.manager.operations.images.signatures import check_signed
@@ -90,8 +92,8 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
         task.one_off.sole_volumes.extend(_sole_volumes(tx, service, task))
         _place_with_data(tx, service, task)
     tx.require(service)
-    with op.within_quota(tx):
-        tx.create(task)
+    tx.create(task)
+    admit(Stage.WRITE, Proposal(tx, op, Origin()))
     return task
 
 

@@ -9,12 +9,13 @@ from flota.manager.access.permissions import may_change, stack_of
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.hand_backs import check_not_handed_back
 from flota.manager.control.label_filters import matching_as_shown
-from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.data import ended_files
 from flota.manager.findings.services import of_changes
-from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation
+from flota.manager.operations.admission.admission import Stage, admit
+from flota.manager.operations.admission.change import Change, changes_in
 from flota.manager.operations.admission.image_volumes import keep_one_replica
+from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
 from flota.manager.operations.images.registry_logins import ignored_login, stored_login
 from flota.manager.operations.lookup import candidates, find
 from flota.manager.operations.services import runs, services, update_controls
@@ -26,7 +27,8 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.findings import Finding, Severity, at_least, by_severity, to_message
-from flota.specs.services.replicas import replicas_of, scale_refusal
+from flota.specs.services.replicas import replicas_of
+from flota.stacks.last_deploys import DockerDeploy
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     CreateServiceResponse,
@@ -82,8 +84,7 @@ class Services(ControlBase):
 
         def create(tx: Transaction, op: Operation) -> Service:
             service = create_as_requested(tx, op, request, spec, id)
-            if not request.defers_ports:
-                _check_not_split(tx)
+            admit(Stage.RESULT, Proposal(tx, op, Origin(intent_of(tx, request)), changes_in(tx)))
             return service
 
         made = await self._operate(create)
@@ -101,9 +102,9 @@ class Services(ControlBase):
         """
 
         def update(tx: Transaction, op: Operation) -> tuple[Service, Service]:
+            origin = Origin(intent_of(tx, request))
             changed = update_as_requested(tx, op, request)
-            if request.rollback != UpdateServiceRequest.ROLLBACK_PREVIOUS:
-                _check_not_split(tx)
+            admit(Stage.RESULT, Proposal(tx, op, origin, changes_in(tx)))
             return next((change.before for change in changes_in(tx) if change.before), changed), changed
 
         before, changed = await self._operate(update)
@@ -149,7 +150,7 @@ class Services(ControlBase):
         """Remove a service. The orchestrators then stop and delete its tasks."""
 
         def remove(tx: Transaction, op: Operation) -> tuple[Change, list[Finding]]:
-            services.remove_service(tx, op, request.service_id, prunes=request.prunes)
+            services.remove_service(tx, op, request.service_id, Origin(intent_of(tx, request)))
             change = next(change for change in changes_in(tx) if change.after is None)
             # Only the tasks know of the files, and they go as soon as the removal is stored.
             return change, list(ended_files(tx, change))
@@ -206,28 +207,35 @@ def _of_kept_replica(tx: Transaction, before: Service, revision: int) -> list[Fi
     return []
 
 
-def _check_not_split(tx: Transaction) -> None:
-    """Raise FailedPrecondition if a change in `tx` splits a volume."""
-    for before, after in changes_in(tx):
-        if after is not None and (why := shared_volumes.refusal(before, after, tx)):
-            raise FailedPrecondition(f"service {after.spec.annotations.name}: {why}")
+def intent_of(tx: Transaction, request: CreateServiceRequest | UpdateServiceRequest | RemoveServiceRequest) -> Intent:
+    """Return the intent of a request that `tx` has not carried out yet."""
+    if isinstance(request, RemoveServiceRequest):
+        return Intent.DOCKER if request.prunes else Intent.USER_EDIT
+    if isinstance(request, CreateServiceRequest):
+        if request.defers_ports:
+            return Intent.MIGRATION
+        return Intent.DOCKER if request.deployed_services else Intent.USER_EDIT
+    if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS:
+        return Intent.SERVICE_ROLLBACK
+    # Only a deploy by Docker's client renews its record; other updates repeat the stored one.
+    docker = DockerDeploy.of(Service(as_given=request.as_given))
+    if docker is not None and docker.deployed_at:
+        stored = find(tx.services, "service", request.service_id)
+        return Intent.USER_EDIT if docker == DockerDeploy.of(stored) else Intent.DOCKER
+    return Intent.USER_EDIT
 
 
 def create_as_requested(
     tx: Transaction, op: Operation, request: CreateServiceRequest, spec: ServiceSpec, id: str = ""
 ) -> Service:
     """Carry out a CreateService request, whose checked spec is `spec`."""
-    with op.within_quota(tx):
-        return services.create_service(
-            tx,
-            op,
-            spec,
-            id,
-            request.as_given,
-            replaces_docker=request.defers_ports,
-            deployed=request.deployed_services,
-            awaits_former_writer=request.awaits_former_writer,
-        )
+    origin = Origin(
+        intent_of(tx, request),
+        request.as_given,
+        deployed=request.deployed_services,
+        awaits_former_writer=request.awaits_former_writer,
+    )
+    return services.create_service(tx, op, spec, id, origin)
 
 
 def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRequest) -> Service:
@@ -239,27 +247,10 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
         return service
     spec = spec_of("service", request)
     stored = find(tx.services, "service", request.service_id)
-    _keep_replicas(stored, spec)
-    with op.within_quota(tx):
-        return services.update_service(
-            tx,
-            op,
-            request.service_id,
-            spec,
-            request.version,
-            request.as_given,
-            explicit_monitors=request.explicit_monitors,
-            deployed=request.deployed_services,
-        )
-
-
-def _keep_replicas(stored: Service, spec: ServiceSpec) -> None:
-    """Raise FailedPrecondition if the replica count of an autoscaled service is changed, which would have no effect."""
-    old, new = stored.spec.autoscale, spec.autoscale
-    if not (old.max_replicas and new.max_replicas):
-        return
-    if spec.replicated.replicas == replicas_of(stored):
+    is_autoscaled = stored.spec.autoscale.max_replicas and spec.autoscale.max_replicas
+    if is_autoscaled and spec.replicated.replicas == replicas_of(stored):
         # Keep the stored replica count, because Docker clients send back the count that they were shown.
         spec.replicated.CopyFrom(stored.spec.replicated)
-    elif spec.replicated.replicas != stored.spec.replicated.replicas:
-        raise FailedPrecondition(scale_refusal(stored))
+    origin = Origin(intent_of(tx, request), request.as_given, request.explicit_monitors, request.deployed_services)
+    admit(Stage.REQUEST, Proposal(tx, op, origin, [Change(stored, Service(spec=spec))]))
+    return services.update_service(tx, op, request.service_id, spec, request.version, origin)

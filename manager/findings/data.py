@@ -5,10 +5,10 @@ from collections.abc import Iterable, Iterator
 from posixpath import normpath
 
 from flota.manager.eligibility.demand import Binding
-from flota.manager.findings.change import Change
 from flota.manager.homes.placement import bind_homes, image_volumes
 from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
+from flota.manager.operations.admission.change import Change
 from flota.manager.operations.admission.image_volumes import paths_with_own_files
 from flota.manager.store import ReadTables
 from flota.specs.access.passwords import hidden

@@ -9,7 +9,7 @@ from flota.manager.clocks.time_slicing import go_through
 from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.eligibility import eligible_nodes
 from flota.manager.eligibility.filters import explain
-from flota.manager.findings.change import Change
+from flota.manager.operations.admission.change import Change
 from flota.manager.orchestrator.model.tasks import new_task
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.placement import Group

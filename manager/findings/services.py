@@ -5,10 +5,10 @@ from collections.abc import Iterator, Sequence
 
 from flota.manager.access.permissions import is_admin
 from flota.manager.findings import data, firewalls, interruptions, placement, secrets, settings, sharing, task_files
-from flota.manager.findings.change import Change
 from flota.manager.findings.failures import checking
 from flota.manager.homes.preflight import bind_sources, forecast
 from flota.manager.operations import Operation
+from flota.manager.operations.admission.change import Change
 from flota.manager.store import Transaction
 from flota.specs.findings import Finding, Severity, by_severity
 from flota.v1.objects_pb2 import Service

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from flota.manager.findings.change import Change
+from flota.manager.operations.admission.change import Change
 from flota.manager.operations.admission.routes import catalog_of
 from flota.manager.store import Transaction
 from flota.specs.access.sharing import shared_with

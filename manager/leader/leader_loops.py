@@ -106,7 +106,7 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
     def scheduling() -> list[LeaderLoop]:
         allocator, scheduler = Allocator(store, clock), Scheduler(store, clock, rng)
         inline = InlineScheduler(allocator, scheduler)
-        orchestrator = Orchestrator(store, clock, rng, inline, lambda one: rollback_refusal(store.trial(), one))
+        orchestrator = Orchestrator(store, clock, rng, inline, partial(rollback_refusal, operations))
         return [allocator, orchestrator, scheduler, *([parts.dispatcher] if parts else [])]
 
     def external(group: LoopGroup) -> LoopGroup:

@@ -4,8 +4,8 @@
         warnings = await op.pin_images([spec])
         await op.commit(lambda tx: services.create_service(tx, op, spec))
 
-The functions of `services`, `networks` and `secrets_and_configs` validate a spec and resolve its references. They then
-check the caller's rights and the image policy. All of this happens in the transaction that carries the audit record.
+These functions validate a spec and resolve its references. They then check the caller's rights; for services,
+`admission/admission.py` lists all rules. All of this happens in the transaction that carries the audit record.
 The orchestrator writes an update's state itself; `rollbacks` checks and records the rollback of a failed update.
 """
 

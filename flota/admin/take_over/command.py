@@ -89,7 +89,7 @@ async def take_over(session: Session, stack: Stack, options: Options, flags: Fla
                 shipping=flags.shipping,
                 quiet=flags.quiet,
             )
-            await review(machine)
+            await review(machine, is_attempt=not flags.dry_run)
             if flags.dry_run:
                 raise click.exceptions.Exit(CHANGES)
             if not flags.yes:

@@ -23,7 +23,7 @@ from flota.terminal.session import warn
 from flota.terminal.stacks.shipping import ship_files
 
 
-async def review(machine: RealMachine) -> None:
+async def review(machine: RealMachine, *, is_attempt: bool) -> None:
     """Print the plan and its warnings. Raises CommandFailed with all refusals."""
     plan = machine.plan
     if refusal := unknown_project(plan):
@@ -36,10 +36,10 @@ async def review(machine: RealMachine) -> None:
     echo(*plan_lines(plan))
     for warning in plan.warnings:
         warn(warning)
-    fail_with(plan.refusals or await _refusals_of_deploy(machine))
+    fail_with(plan.refusals or await _refusals_of_deploy(machine, is_attempt))
 
 
-async def _refusals_of_deploy(machine: RealMachine) -> list[str]:
+async def _refusals_of_deploy(machine: RealMachine, is_attempt: bool) -> list[str]:
     """Have the leader validate the deploy while Docker still serves. Prints its warnings."""
     session = machine.session
     stack = _as_prepared(machine.plan)
@@ -51,7 +51,8 @@ async def _refusals_of_deploy(machine: RealMachine) -> list[str]:
         return [str(error)]
     if machine.shipping:
         await ship_files(session, stack, preview=True)
-    made, findings = await actions.plan(session, stack, replace(machine.options, resolve_image="never"))
+    options = replace(machine.options, resolve_image="never")
+    made, findings = await actions.plan(session, stack, options, is_attempt=is_attempt)
     printer = machine.printer
     warnings = at_least(Severity.WARNING, findings)
     for finding in grouped(warning for warning in warnings if warning not in printer.warned):

@@ -99,7 +99,7 @@ async def migrate(
     source_swarm = await _read(source)
     for kind, error in source_swarm.unread.items():
         session.warn(f"the plan is made without Docker's {kind}: {error}")
-    made = await _checked_plan(session, source_swarm, data, skip)
+    made = await _checked_plan(session, source_swarm, data, skip, is_attempt=apply)
     if form:
         print_data({"steps": list(map(_step_data, made.steps)), "notes": list(made.notes)}, form)
     else:
@@ -128,7 +128,7 @@ async def _read(source: str) -> DockerSwarm:
 
 
 async def _checked_plan(
-    session: Session, source: DockerSwarm, secrets: dict[str, bytes], skip: tuple[str, ...]
+    session: Session, source: DockerSwarm, secrets: dict[str, bytes], skip: tuple[str, ...], *, is_attempt: bool
 ) -> MigrationPlan:
     """Plan until the leader accepts all that remains. It names only the first object that it refuses."""
     here = await _this_swarm(session)
@@ -136,7 +136,7 @@ async def _checked_plan(
     refused: dict[Key, str] = {}
     while True:
         made = plan(source, here, secrets, skipped, refused)
-        refusal = await _first_refusal(session, made)
+        refusal = await _first_refusal(session, made, is_attempt=is_attempt)
         if refusal is None:
             return made
         step, why = refusal
@@ -157,9 +157,9 @@ def _skipped(skip: tuple[str, ...], whole: MigrationPlan) -> set[Key]:
     return skipped
 
 
-async def _first_refusal(session: Session, plan: MigrationPlan) -> tuple[Step, str] | None:
+async def _first_refusal(session: Session, plan: MigrationPlan, *, is_attempt: bool = False) -> tuple[Step, str] | None:
     """Have the leader try the whole plan. If it would succeed, print the leader's warnings."""
-    request = CheckChangesRequest()
+    request = CheckChangesRequest(is_attempt=is_attempt)
     steps = [step for step in plan.steps if step.spec is not None and not isinstance(step.spec, specs.ClusterSpec)]
     for step in steps:
         call = getattr(request.changes.add(), f"create_{step.kind}")

@@ -17,7 +17,7 @@ async def preview(
 ) -> None:
     """Print what the request would change. Raises the error with which the leader would refuse it."""
     control = session.control
-    findings = await check_update(session, service, request)
+    findings = await check_update(session, service, request, is_attempt=False)
     networks = (await control.ListNetworks(ListNetworksRequest())).networks
     statuses = (await control.ListServiceStatuses(ListServiceStatusesRequest(service_ids=[service.id]))).statuses
     step = plan_update(

@@ -13,6 +13,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+import grpc
+
 from flota.client import lookup
 from flota.client.errors import Missing, NotResolved, Refused
 from flota.client.findings import findings_of
@@ -39,11 +41,13 @@ _DEFAULTS = Options()
 _ON_FAILURE = {"": api.ON_FAILURE_UNSPECIFIED, "rollback": api.ON_FAILURE_ROLLBACK, "hold": api.ON_FAILURE_HOLD}
 
 
-async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[DeployPlan, list[str]]:
-    """Return the plan for deploying `stack`, and its findings."""
+async def plan(
+    session: Session, stack: Stack, options: Options = _DEFAULTS, *, is_attempt: bool = False
+) -> tuple[DeployPlan, list[str]]:
+    """Return the plan for deploying `stack`, and its findings. The audit log has the refusal of an attempt."""
     stack, warnings, _ = await _with_digests(session, stack, options)
     warnings[:0] = _of_files(stack)
-    made, more = await _ask_for_plan(session, stack.name, _input(stack, options))
+    made, more = await _ask_for_plan(session, stack.name, _input(stack, options), is_attempt=is_attempt)
     return made, list(dict.fromkeys(warnings + more))
 
 
@@ -201,6 +205,9 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
 async def check_applied(session: Session, stack: Stack) -> None:
     """Raise Refused if the files newly ask for what no deploy can apply. The leader would too, but after any builds."""
     if stack.unapplied and (refusal := (await judged(session, stack)).refusal):
+        # Only the leader writes the audit log.
+        with suppress(grpc.aio.AioRpcError):
+            await _ask_for_plan(session, stack.name, _input(stack, _DEFAULTS), is_attempt=True)
         raise Refused(f"{refusal}; nothing of stack {stack.name} was changed")
 
 
@@ -221,8 +228,10 @@ async def check_external(session: Session, stack: Stack, why: str) -> None:
             raise Missing(f"{kind} {name!r} {why}, but it does not exist: create it first ({hint})") from None
 
 
-async def _ask_for_plan(session: Session, name: str, given: api.DeployInput) -> tuple[DeployPlan, list[str]]:
-    answer = await session.control.PlanStack(api.PlanStackRequest(name=name, input=given))
+async def _ask_for_plan(
+    session: Session, name: str, given: api.DeployInput, *, is_attempt: bool = False
+) -> tuple[DeployPlan, list[str]]:
+    answer = await session.control.PlanStack(api.PlanStackRequest(name=name, input=given, is_attempt=is_attempt))
     return DeployPlan.from_message(name, answer.plan), list(findings_of(answer.plan))
 
 

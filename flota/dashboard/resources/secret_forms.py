@@ -161,7 +161,7 @@ def _outcome(name: str, new_id: str, updated: Sequence[str], uses: UsesById) -> 
 
 def _trial(spec: SecretSpec | ConfigSpec, former: str, users: list[Service]) -> CheckChangesRequest:
     """Build a dry run of the whole rotation, so that a rejected update is found before any service is changed."""
-    trial, kind = CheckChangesRequest(), "secrets" if isinstance(spec, SecretSpec) else "configs"
+    trial, kind = CheckChangesRequest(is_attempt=True), "secrets" if isinstance(spec, SecretSpec) else "configs"
     if isinstance(spec, SecretSpec):
         trial.changes.add(create_secret=CreateSecretRequest(spec=spec))
     else:

@@ -204,7 +204,7 @@ async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
     return None
 
 
-async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
+async def _planned(request: web.Request, *, is_attempt: bool = False) -> tuple[Draft, Stack | None]:
     """Plan the submitted draft. Errors are recorded in the draft, not raised, since a redirect would lose the text."""
     name, text = await field_of(request, "name"), str((await request.post()).get("text", "")).replace("\r\n", "\n")
     draft = Draft(name, text, bool(await field_of(request, "prune")), bool(await field_of(request, "new")))
@@ -219,7 +219,8 @@ async def _planned(request: web.Request) -> tuple[Draft, Stack | None]:
         deployed, _ = await _deployed(request, name)
         draft.stored, draft.current = deployed.source.text, _version(deployed)
         if (stack := await _read(draft, deployed)) is not None:
-            draft.plan, draft.warnings = await actions.plan(session, stack, Options(draft.prune, inherits_logins=True))
+            options = Options(draft.prune, inherits_logins=True)
+            draft.plan, draft.warnings = await actions.plan(session, stack, options, is_attempt=is_attempt)
             if draft.new and deployed.existing:
                 draft.warnings.insert(0, f"A stack called {name} exists already: this file replaces its file.")
             elif draft.opened not in ("", draft.current):
@@ -244,7 +245,7 @@ async def plan(request: web.Request) -> web.StreamResponse:
 @routes.post("/deploy")
 async def deploy(request: web.Request) -> web.StreamResponse:
     """Deploy if the user has seen this plan, or if the plan only creates objects. Otherwise show the plan."""
-    draft, stack = await _planned(request)
+    draft, stack = await _planned(request, is_attempt=True)
     if stack is None or draft.plan is None:
         return await _page(request, draft)
     shown, why = await field_of(request, "plan"), ""

@@ -7,7 +7,7 @@ stack has not changed since planning. Batches without a run have no effect, and 
 import asyncio
 import copy
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -22,10 +22,12 @@ from flota.manager.controllers.stacks.planning import Planned, first_refusal, ma
 from flota.manager.controllers.stacks.rolled_back import left_by_commit
 from flota.manager.controllers.stacks.supplied_inputs import CommitInputs, InputCheck
 from flota.manager.controllers.stacks.writes import add_proofs
-from flota.manager.findings.change import changes_in
 from flota.manager.findings.services import of_changes
 from flota.manager.homes.placement import stack_volumes
 from flota.manager.operations import Operation
+from flota.manager.operations.admission.admission import Stage, admit
+from flota.manager.operations.admission.change import changes_in
+from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
 from flota.manager.operations.operation import commit
 from flota.manager.operations.swarm import git_sync
 from flota.manager.store import Store, Transaction
@@ -98,7 +100,16 @@ class Submission:
     async def deploy(
         self, given: DeployInput, source: str, plan_digest: str = "", logins: Mapping[str, str] | None = None
     ) -> None:
-        """Accept a deploy or a rollback."""
+        """Accept a deploy or a rollback. A refusal is in the audit log, also if no RPC has asked for the deploy."""
+        try:
+            await self._deploy(given, source, plan_digest, logins)
+        except FlotaError as error:
+            self.op.record_refusal(self.call, self.name, error)
+            raise
+
+    async def _deploy(
+        self, given: DeployInput, source: str, plan_digest: str, logins: Mapping[str, str] | None
+    ) -> None:
         run = await self._new_run()
         if run is None:
             return
@@ -251,7 +262,7 @@ class Submission:
     async def _try(self, state: StackState, changes: Sequence[StackChange]) -> Transaction:
         """Return a trial transaction with the changes. Raises the first refusal."""
         tx = await self.op.trial()
-        if (refusal := await first_refusal(tx, self.op, changes)) is not None:
+        if (refusal := await first_refusal(tx, self.op, self.name, changes)) is not None:
             self._check_unchanged(await self.op.trial(), state)
             raise type(refusal.error)(f"{refusal.kind} {refusal.name}: {refusal.reason}; {self._nothing_changed}")
         return tx
@@ -335,9 +346,10 @@ class Submission:
         stack_volumes.record(tx, stack, self._past_mounts, self._new_mounts)
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)
-        with nullcontext() if self._goes_back else self.op.within_quota(tx):
-            (tx.create if stored is None else tx.update)(stack)
-            tx.create(run)
+        (tx.create if stored is None else tx.update)(stack)
+        tx.create(run)
+        # Other changes may have been committed since the trial.
+        admit(Stage.RESULT, Proposal(tx, self.op, Origin(Intent.STACK_ROLLBACK if self._goes_back else Intent.DEPLOY)))
         return True
 
     async def _discard(self, batch_ids: Sequence[str]) -> None:

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator
 from flota.manager.controllers.stacks.planning import Planned
 from flota.manager.controllers.stacks.rotations import of_versions
 from flota.manager.controllers.stacks.scheduled_jobs import unexpected_runs
-from flota.manager.findings.change import Change, changes_in
 from flota.manager.findings.secrets import withdrawn_certificates
 from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation
+from flota.manager.operations.admission.change import Change, changes_in
 from flota.manager.operations.images.registry_logins import ignored_login
 from flota.manager.store import Store, Transaction
 from flota.specs.findings import IMAGE_GOES_BACK, POLLED_IMAGE_TAKEN_BACK, Finding, Severity, by_severity

@@ -7,21 +7,19 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from flota.manager.access import quotas
 from flota.manager.access.permissions import is_admin, may_read_secret
-from flota.manager.controllers.stacks import file_guard, network_modes, rotations
+from flota.manager.controllers.stacks import rotations
 from flota.manager.controllers.stacks.added_names import withhold_names
 from flota.manager.controllers.stacks.credentials import add_credentials, without_passwords
-from flota.manager.controllers.stacks.data_guard import check_data_kept, refusal_to_undo
 from flota.manager.controllers.stacks.first_host_access import with_untrusted_commands
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.rolled_back import polled_images_taken_back
 from flota.manager.controllers.stacks.writes import write
-from flota.manager.findings.change import changes_in
-from flota.manager.homes.placement import shared_volumes
 from flota.manager.operations import Operation
+from flota.manager.operations.admission.admission import Stage, admit_in_steps
+from flota.manager.operations.admission.change import Change, changes_in
 from flota.manager.operations.admission.image_volumes import keep_one_replica, kept_by_rollback
-from flota.manager.operations.admission.lost_images import check_images_exist
+from flota.manager.operations.admission.proposal import Files, Intent, Origin, Proposal, ShownInPlan
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
 from flota.manager.store.references import INDEX, SECRET_NAME
@@ -29,8 +27,8 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.access.ownership import FINGERPRINT, GENERATED
 from flota.specs.errors import BadValue
-from flota.specs.findings import Finding, Severity
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.error_reasons import refused_change
 from flota.specs.rollout.slots import has_failed_for_good
 from flota.specs.services.service_tasks import is_scheduled
 from flota.specs.stacks.stack_records import is_record
@@ -43,13 +41,14 @@ from flota.stacks.additions import apply_additions, withhold_host_network
 from flota.stacks.changes import WRITES, deploy_changes, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.label_routes import leave_to_traefik
+from flota.stacks.lost_writers import LostWriters, undeclared
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.older_images import older_images
 from flota.stacks.one_shots import run_once
 from flota.stacks.plan import DeployPlan, plan
 from flota.stacks.records import CONVERGED, stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
-from flota.stacks.unapplied import settle_profiles
+from flota.stacks.unapplied import LastRevisions, settle_profiles
 from flota.stacks.versions import choose_generated
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
@@ -131,7 +130,7 @@ async def make_plan(
     else:
         raise InvalidArgument("the request has neither a stack spec nor a revision")
     planner = _Planner(store, op, tx, stack, state_of(store, name), resolve_image, warnings)
-    await planner.admit(inherits_logins=given.inherits_logins)
+    await planner.complete(inherits_logins=given.inherits_logins)
     if given.HasField("spec"):
         return await planner.deploy(prunes=given.prune, since=since)
     if kept is None:
@@ -143,7 +142,7 @@ async def make_plan(
 
 @dataclass
 class _Planner:
-    """Makes one plan. After `admit`, each kind of change has its method."""
+    """Makes one plan. After `complete`, each kind of change has its method."""
 
     store: Store
     op: Operation
@@ -157,7 +156,7 @@ class _Planner:
     def _caller(self) -> Caller:
         return self.op.caller_in(self.tx)
 
-    async def admit(self, *, inherits_logins: bool) -> None:
+    async def complete(self, *, inherits_logins: bool) -> None:
         """Complete the stack with what the caller may have, and validate it."""
         stack, services = self.stack, self.state.services
         add_credentials(self.tx, self._caller, stack, self.state, inherits_logins=inherits_logins)
@@ -171,14 +170,15 @@ class _Planner:
 
     async def deploy(self, *, prunes: bool, since: Baseline | None) -> Planned:
         """Plan the deploy of files or of a commit."""
-        await asyncio.to_thread(network_modes.check, self.stack, self.state, revisions(self.store, self.stack.name))
-        refusal = await file_guard.judge(self.store, self.op, self.stack, self.state)
+        refusal = await self._admit_files()
         self.warnings += await asyncio.to_thread(settle_profiles, self.stack, self.state)
         resolution = rotations.resolve_external(self.store, self._caller, self.stack, self.state)
         rules = partial(plan, prune=prunes, since=since, undoes_additions=since is not None and since.undoes_drift)
         made = await self._plan(rules, replace(self.state, converts_to_jobs=True), resolution)
-        if not refusal:
-            await self._check_data(made, is_rollback=False)
+        try:
+            refusal = refusal or await self._admit_plan(made, Intent.DEPLOY)
+        except FailedPrecondition as error:
+            raise type(error)(f"{error}; nothing of stack {self.stack.name} was changed") from None
         return Planned(self.stack, self.state, made, self.warnings, refusal=refusal)
 
     async def roll_back(self, revision: int) -> Planned:
@@ -186,21 +186,17 @@ class _Planner:
         rules = partial(plan, prune=True, keep_objects=True, leaves_jobs=True)
         seen = self._state_without(await self._keep_files())
         made = await self._plan(rules, seen, rotations.resolve_rollback(self.store, self.stack))
-        for step in made.changes:
-            if isinstance(step.spec, ServiceSpec):
-                check_images_exist(self.tx, self.op, step.spec)
-        await self._check_data(made, is_rollback=True)
+        refusal = await self._admit_plan(made, Intent.STACK_ROLLBACK)
         self.warnings += older_images(made, self.state.services)
         self.warnings += polled_images_taken_back(made, self.state.services)
-        return Planned(self.stack, self.state, made, self.warnings, has_run=self._was_completed(revision))
+        return Planned(self.stack, self.state, made, self.warnings, self._was_completed(revision), refusal)
 
     async def roll_back_automatically(self, revision: int, kept: Collection[str]) -> Planned:
         """Plan the return of a followed stack to its last good commit."""
         _keep_followed_digests(self.stack, self.state)
         rules = partial(plan, prune=True, keep_objects=True, leaves_jobs=True, undoes_additions=True)
         made = await self._plan(rules, self._state_without(kept), rotations.resolve_rollback(self.store, self.stack))
-        await self._check_data(made, is_rollback=True)
-        has_run, refusal = self._was_completed(revision), refusal_to_undo(self.store, made, self.state)
+        has_run, refusal = self._was_completed(revision), await self._admit_plan(made, Intent.GIT_ROLLBACK)
         return Planned(self.stack, self.state, made, self.warnings, has_run, refusal)
 
     async def undo_drift(self, kept: Collection[str], since: Baseline) -> Planned:
@@ -209,8 +205,7 @@ class _Planner:
         rules = partial(plan, prune=True, keep_objects=True, undoes_additions=True, since=since)
         resolution = rotations.resolve_drift(self.store, self.stack, self.state)
         made = await self._plan(rules, self._state_without(kept), resolution)
-        await self._check_data(made, is_rollback=True)
-        refusal = refusal_to_undo(self.store, made, self.state)
+        refusal = await self._admit_plan(made, Intent.GIT_ROLLBACK)
         return Planned(self.stack, self.state, made, self.warnings, refusal=refusal)
 
     async def _keep_files(self) -> set[str]:
@@ -279,13 +274,44 @@ class _Planner:
         made = replace(await asyncio.to_thread(work), pinned_versions=tuple(resolution.pinned))
         return await asyncio.to_thread(without_passwords, made, self._caller, self.state)
 
-    async def _check_data(self, made: DeployPlan, *, is_rollback: bool) -> None:
-        switched = await check_data_kept(self.store, made, self.state, is_rollback=is_rollback)
-        self.warnings += [Finding(text, Severity.DATA_LOSS) for text in switched]
+    async def _admit_files(self) -> str:
+        past = revisions(self.store, self.stack.name)
+        last = await asyncio.to_thread(LastRevisions.before, self.stack, self.state, past)
+        files = Files(self.stack, self.state, past, last)
+        return await _shown_refusal(Stage.FILES, Proposal(self.tx, self.op, Origin(Intent.DEPLOY), files=files))
+
+    async def _admit_plan(self, made: DeployPlan, intent: Intent) -> str:
+        changes, lost = await asyncio.to_thread(_services_in, made, self.state)
+        proposal = Proposal(
+            self.tx, self.op, Origin(intent), changes, lost=lost, plan=(made, self.state), warnings=self.warnings
+        )
+        return await _shown_refusal(Stage.PLAN, proposal)
 
     def _was_completed(self, number: int) -> bool:
         past = self.store.stack_revisions.by("stack", self.stack.name)
         return any(one.number == number and one.outcome in ("", CONVERGED) and not one.incomplete for one in past)
+
+
+async def _shown_refusal(stage: Stage, proposal: Proposal) -> str:
+    """Return the refusals that are shown with the plan, or "". Raises any other."""
+    try:
+        await admit_in_steps(stage, proposal)
+    except ShownInPlan as refusal:
+        return str(refusal)
+    return ""
+
+
+def _services_in(made: DeployPlan, state: StackState) -> tuple[list[Change], LostWriters]:
+    """Return the plan's changes of services, and the services that it keeps although the files have lost them."""
+    changes = []
+    for step in made.changes:
+        if isinstance(step.spec, ServiceSpec):
+            changes.append(Change(state.services.get(step.name), Service(spec=step.spec)))
+        elif (step.kind, step.action) == ("service", "remove"):
+            changes.append(Change(state.services[step.name], None))
+    steps = (step for step in made.steps if step.kind == "service")
+    handled = {step.name for step in steps if step.declared is not None or step.action != "keep"}
+    return changes, LostWriters(undeclared(state.services.values(), handled))
 
 
 def _is_followed_with(store: Store, secret: Secret) -> bool:
@@ -367,10 +393,11 @@ async def refusal_of(tx: Transaction, op: Operation, planned: Planned) -> Refusa
     """Return why the plan would be refused. If it would not be, `tx` has its changes afterwards."""
     if planned.refusal:
         return Refusal("stack", planned.stack.name, FailedPrecondition(planned.refusal))
-    return await first_refusal(tx, op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack))
+    changes = await asyncio.to_thread(deploy_changes, planned.plan, planned.stack)
+    return await first_refusal(tx, op, planned.stack.name, changes)
 
 
-async def first_refusal(tx: Transaction, op: Operation, changes: Sequence[StackChange]) -> Refusal | None:
+async def first_refusal(tx: Transaction, op: Operation, stack: str, changes: Sequence[StackChange]) -> Refusal | None:
     """Apply the changes in a trial transaction, which is never committed, and return the first refusal."""
     for change in changes:
         if change.action not in WRITES:
@@ -384,25 +411,10 @@ async def first_refusal(tx: Transaction, op: Operation, changes: Sequence[StackC
             if not change.may_fail or isinstance(error, PermissionDenied):
                 return Refusal(change.kind, change.name, error)
         await asyncio.sleep(0)
-    if any(change.goes_back for change in changes):
-        return None
-    # This is judged last, because a later service may be the single writer that the replicas follow.
-    for before, after in changes_in(tx):
-        if after is not None and (why := shared_volumes.refusal(before, after, tx)):
-            return Refusal("service", after.spec.annotations.name, FailedPrecondition(why))
-        await asyncio.sleep(0)
-    return await _refusal_by_quota(tx, op)
-
-
-async def _refusal_by_quota(tx: Transaction, op: Operation) -> Refusal | None:
-    """Judge the trial's changes together, because one service may take the room that another gives up."""
-    if (user := quotas.capped_user(tx, op.caller_in(tx).user)) is None:
-        return None
+    intent = Intent.STACK_ROLLBACK if any(change.goes_back for change in changes) else Intent.DEPLOY
     try:
-        quotas.check_raise(user, quotas.reserved_by(await op.trial(), user), quotas.reserved_by(tx, user))
+        await admit_in_steps(Stage.RESULT, Proposal(tx, op, Origin(intent), changes_in(tx)))
     except FailedPrecondition as error:
-        for before, after in changes_in(tx):
-            had = quotas.of_spec(tx, before.spec) if before is not None else quotas.Amounts()
-            if after is not None and quotas.of_spec(tx, after.spec) - had:
-                return Refusal("service", after.spec.annotations.name, error)
+        kind, name, why = refused_change(error.names, str(error)) or ("stack", stack, str(error))
+        return Refusal(kind, name, FailedPrecondition(why))
     return None

@@ -5,6 +5,7 @@ from flota.manager.controllers.stacks.first_host_access import drop_later_change
 from flota.manager.controllers.stacks.running_jobs import interrupted_by, runs_once
 from flota.manager.operations import Operation
 from flota.manager.operations.admission.image_volumes import keep_one_replica, paths_with_own_files
+from flota.manager.operations.admission.proposal import Intent, Origin
 from flota.manager.operations.images.signatures import Unproven
 from flota.manager.operations.services import services
 from flota.manager.operations.updates import gate_status
@@ -140,5 +141,5 @@ def _recreate(tx: Transaction, op: Operation, run: StackRun, member: Release.Mem
         service = tx.services.get(other.id) if other.left else None
         if service is not None and written_storage(service.spec) & written_storage(spec):
             raise _Left(f"it was removed, and {other.name} has written to its volume")
-    member.id = services.create_service(tx, op, spec, goes_back=True, has_passed=True).id
+    member.id = services.create_service(tx, op, spec, origin=Origin(Intent.RELEASE_ROLLBACK, has_passed=True)).id
     return f"Creating service {member.name} again"

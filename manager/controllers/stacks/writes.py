@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from flota.manager.controllers.stacks.first_host_access import drop_later_changes
 from flota.manager.controllers.stacks.members import spec_at
 from flota.manager.operations import Operation
+from flota.manager.operations.admission.proposal import Intent, Origin
 from flota.manager.operations.images.signatures import Proofs, Wanted
 from flota.manager.operations.networks import networks
 from flota.manager.operations.secrets import secrets_and_configs
@@ -39,9 +40,7 @@ def write(
         case "service" if updates:
             return _update_service(tx, op, change, warn, deployed)
         case "service":
-            return services.create_service(
-                tx, op, change.service, goes_back=change.goes_back, has_passed=change.has_run
-            )
+            return services.create_service(tx, op, change.service, origin=_origin_of(change))
         case "network" if change.action == CREATE:
             networks.create_network(tx, op, change.network)
         case "secret" if updates:
@@ -87,16 +86,14 @@ def _update_service(
         warn(dropped)
     # Undoing a `service update --force` that came after the plan would restart the tasks once more.
     spec.task.force_update = stored.spec.task.force_update
-    return services.update_service(tx, op, stored.id, spec, origin=_origin_of(change), deployed=deployed)
+    return services.update_service(tx, op, stored.id, spec, origin=_origin_of(change, deployed))
 
 
-def _origin_of(change: StackChange) -> services.Origin:
+def _origin_of(change: StackChange, deployed: Collection[str] = ()) -> Origin:
     if not change.goes_back:
-        return services.Origin.FILES
+        return Origin(Intent.DEPLOY, deployed=deployed)
     # Only the undoing of drift goes back field by field.
-    if change.HasField("fields"):
-        return services.Origin.RUNNING_COMMIT
-    return services.Origin.COMPLETED_REVISION if change.has_run else services.Origin.REVISION
+    return Origin(Intent.STACK_ROLLBACK, has_passed=change.has_run, undoes_drift=change.HasField("fields"))
 
 
 def _with_later_changes(tx: Transaction, change: StackChange, stored: Service) -> ServiceSpec:

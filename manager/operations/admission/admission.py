@@ -1,56 +1,125 @@
-"""Refuses a service spec that is valid by itself, but not in the cluster's current state."""
+"""The one ordered list of rules that admit or refuse a change of services (docs/internals/admission.md).
 
-from flota.manager.store import Transaction
-from flota.rpc.errors import AlreadyExists, InvalidArgument
-from flota.specs import features
-from flota.specs.messages.enum_names import word
-from flota.specs.messages.error_reasons import Reason
-from flota.specs.networks.network_options import BRIDGE, PREDEFINED, is_in_lan
-from flota.specs.networks.port_ranges import PortRange, port_ranges
-from flota.v1.objects_pb2 import Service
-from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import PortConfig
+The model is Nomad's list of job hooks, in nomad/job_endpoint_hooks.go.
+"""
 
-_INGRESS = PortConfig.PUBLISH_MODE_INGRESS
+import asyncio
+from enum import Enum, auto
+from functools import cache
+from typing import NamedTuple
 
-
-def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
-    """Raises FailedPrecondition if the spec uses a feature that a manager would ignore."""
-    for feature in features.used_by(spec):
-        tx.check_feature(feature)
+from flota.manager.operations.admission import file_rules as files
+from flota.manager.operations.admission import service_rules as services
+from flota.manager.operations.admission import storage_rules as storage
+from flota.manager.operations.admission.proposal import Check, Intent, Proposal, ShownInPlan
 
 
-def check_enforceable(tx: Transaction, spec: ServiceSpec) -> None:
-    """Raises InvalidArgument if nodes could not enforce `allow_from`, or a port's `allow`, on the spec's networks."""
-    for target in (one.target for one in spec.task.networks):
-        network = tx.networks.get(target) if spec.allow_from else None
-        if spec.allow_from and (network is None or is_in_lan(network.spec)):
-            name = network.spec.annotations.name if network is not None else target
-            raise InvalidArgument.of("network", name, "allow_from is enforced only on overlay networks")
-        if target in PREDEFINED and target != BRIDGE and any(port.allow for port in spec.endpoint.ports):
-            raise InvalidArgument.of("network", target, "a port's allow is not enforced there")
+class Stage(Enum):
+    """When a rule runs, and what it sees. A stack's services pass SPEC to WRITE one after the other."""
+
+    # A stack's files, before they are planned.
+    FILES = auto()
+    # A stack's plan. For Docker's deploy, its new services, once the whole file is known.
+    PLAN = auto()
+    # A request to update one service, or the removal of one.
+    REQUEST = auto()
+    # One service, with the spec as it is given.
+    SPEC = auto()
+    # One service whose spec changes, with defaults and resolved references.
+    SERVICE = auto()
+    # The transaction, after the write of one service or one-off task.
+    WRITE = auto()
+    # The transaction, after all writes of a request or of a stack's trial. A deploy passes it again with its run.
+    RESULT = auto()
+    # The dry run with which Docker's deploy precedes a request, so that a rule can ask the nodes.
+    DRY_RUN = auto()
 
 
-def check_ports_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:
-    """Raise AlreadyExists if a published port conflicts with another service's.
-
-    An ingress port excludes all other uses. Several services may share a host-mode port on different nodes.
-    """
-    for ours in port_ranges(spec.endpoint):
-        others = {other.id: other for port in ours.node_ports() for other in tx.services.by("port", port)}
-        for other in others.values():
-            if other.id != service_id:
-                _check_beside(ours, other)
+class Rule(NamedTuple):
+    stage: Stage
+    check: Check
+    holds_for: Intent
 
 
-def _check_beside(ours: PortRange, other: Service) -> None:
-    for theirs in (*port_ranges(other.spec.endpoint), *port_ranges(other.endpoint)):
-        number = max(ours.published.start, theirs.published.start)
-        same = ours.first.protocol == theirs.first.protocol and number in ours.published and number in theirs.published
-        if same and _INGRESS in (ours.first.publish_mode, theirs.first.publish_mode):
-            protocol = word(PortConfig.Protocol, ours.first.protocol)
-            mode = word(PortConfig.PublishMode, theirs.first.publish_mode)
-            raise AlreadyExists(
-                f"port {number}/{protocol} is already in use by service {other.spec.annotations.name}, in {mode} mode",
-                reason=Reason.PORT_TAKEN,
-            )
+FILES, PLAN, REQUEST, SPEC, SERVICE, WRITE, RESULT, DRY_RUN = Stage
+EDIT, USER_EDIT = Intent.EDIT, Intent.USER_EDIT
+DEPLOY, DOCKER, MIGRATION = Intent.DEPLOY, Intent.DOCKER, Intent.MIGRATION
+ROLLBACK, FAILED_UPDATE = Intent.ROLLBACK, Intent.FAILED_UPDATE
+OF_SERVICE, GATED = Intent.SERVICE_ROLLBACK, Intent.GATED_ROLLBACK
+OF_RELEASE, OF_STACK, OF_GIT = Intent.RELEASE_ROLLBACK, Intent.STACK_ROLLBACK, Intent.GIT_ROLLBACK
+
+# fmt: off
+RULES = (
+    #                                          edit        deploy   Docker   migration   rollback
+    Rule(FILES,   files.shared_network,                    DEPLOY),
+    Rule(FILES,   files.applied_keys,                      DEPLOY),
+    Rule(FILES,   storage.external_volumes,                DEPLOY),
+
+    Rule(PLAN,    services.built_images_exist,                                           OF_STACK),
+    Rule(PLAN,    storage.pruned_files,                    DEPLOY),
+    Rule(PLAN,    storage.lost_writers,                    DEPLOY | DOCKER),
+    Rule(PLAN,    storage.left_data,                       DEPLOY),
+    Rule(PLAN,    storage.warn_of_left_data,                                             OF_STACK | OF_GIT),
+    Rule(PLAN,    storage.undone_files,                                                  OF_GIT),
+
+    Rule(REQUEST, services.autoscaled_count,   USER_EDIT          | DOCKER),
+    Rule(REQUEST, storage.pruned_files,                             DOCKER),
+
+    Rule(SPEC,    services.built_images_exist,                                           OF_SERVICE),
+    Rule(SPEC,    services.size,               EDIT      | DEPLOY | DOCKER | MIGRATION | GATED),
+    Rule(SPEC,    services.not_misread,        EDIT      | DEPLOY | DOCKER | MIGRATION),
+    Rule(SPEC,    services.valid,              EDIT      | DEPLOY | DOCKER | MIGRATION | GATED | OF_RELEASE | OF_STACK),
+    Rule(SPEC,    services.current_version,    EDIT               | DOCKER),
+    Rule(SPEC,    services.own_name,           EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SPEC,    services.same_mode,          EDIT      | DEPLOY | DOCKER             | ROLLBACK),
+    Rule(SPEC,    services.size_as_given,      EDIT               | DOCKER | MIGRATION),
+
+    Rule(SERVICE, services.templates,          EDIT      | DEPLOY | DOCKER | MIGRATION | GATED),
+    Rule(SERVICE, services.rights,             EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SERVICE, services.swarm_reachable,    EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SERVICE, services.allowed_registry,   EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK | FAILED_UPDATE),
+    Rule(SERVICE, services.signatures,         EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SERVICE, services.no_cycle,           EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SERVICE, services.known_features,     EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SERVICE, services.enforceable_policy, EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SERVICE, services.dns_names,          EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SERVICE, services.backup_targets,     EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK),
+    Rule(SERVICE, services.free_ports,         EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK | FAILED_UPDATE),
+    Rule(SERVICE, services.free_routes,        EDIT      | DEPLOY | DOCKER | MIGRATION | ROLLBACK | FAILED_UPDATE),
+    Rule(SERVICE, storage.volume_options,      EDIT      | DEPLOY | DOCKER             | GATED | OF_STACK),
+    Rule(SERVICE, storage.kept_files,          EDIT      | DEPLOY | DOCKER),
+
+    Rule(WRITE,   storage.lost_writers,                             DOCKER),
+    Rule(WRITE,   services.quota,              USER_EDIT          | DOCKER | MIGRATION),
+
+    Rule(RESULT,  storage.split_volumes,       USER_EDIT | DEPLOY | DOCKER),
+    Rule(RESULT,  services.quota,                          DEPLOY),
+
+    Rule(DRY_RUN, storage.external_volumes,                         DOCKER),
+)
+# fmt: on
+
+
+@cache
+def _checks(stage: Stage, intent: Intent) -> list[Check]:
+    return [rule.check for rule in RULES if rule.stage is stage and intent in rule.holds_for]
+
+
+def admit(stage: Stage, proposal: Proposal) -> None:
+    """Raise the first refusal of the stage's rules. It does not await, so it can run in a transaction."""
+    for check in _checks(stage, proposal.origin.intent):
+        for step in check(proposal):
+            assert step is None, "a rule that awaits cannot run in a transaction"
+
+
+async def admit_in_steps(stage: Stage, proposal: Proposal) -> None:
+    """Like `admit`, for a trial. The loop runs after each step, as it also sends Raft's heartbeats."""
+    shown = []
+    for check in _checks(stage, proposal.origin.intent):
+        try:
+            for step in check(proposal):
+                await (step or asyncio.sleep(0))
+        except ShownInPlan as refusal:
+            shown.append(str(refusal))
+    if shown:
+        raise ShownInPlan("; ".join(shown))

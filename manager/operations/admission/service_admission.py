@@ -6,21 +6,16 @@ from flota.manager.access.image_rights import limit_images
 from flota.manager.access.permissions import adopt, check_stack, is_admin, stack_of
 from flota.manager.access.redaction import would_reveal
 from flota.manager.access.route_rights import limit_names
-from flota.manager.access.service_rights import check_service_change
-from flota.manager.access.traffic_rights import check_cluster_stays_reachable
 from flota.manager.access.volume_rights import label_new_volumes
 from flota.manager.homes.placement import shared_volumes
-from flota.manager.operations.admission.admission import check_enforceable, check_known_to_all, check_ports_free
-from flota.manager.operations.admission.name_claims import claim_names
-from flota.manager.operations.admission.routes import check_routes_free
+from flota.manager.operations.admission.admission import Stage, admit
+from flota.manager.operations.admission.change import Change
+from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
 from flota.manager.operations.admission.slice_meaning import record_slice_meaning
-from flota.manager.operations.images.registries import check_registry_allowed
-from flota.manager.operations.images.signatures import check_signed
 from flota.manager.operations.lookup import find
 from flota.manager.operations.networks.networks import join_own_network
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.references import resolve
-from flota.manager.operations.swarm.backup_targets import require_targets
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.specs.access import passwords
@@ -62,22 +57,12 @@ def complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: ServiceS
         label_new_volumes(tx, caller, spec, before)
 
 
-def admit(tx: Transaction, op: Operation, service: Service, stored: Service | None, *, goes_back: bool = False) -> None:
-    """Run all admission checks on a resolved spec, and pin the images that need a signature."""
-    spec, before = service.spec, stored.spec if stored is not None else None
-    if exclusive_names(spec) - exclusive_names(before or ServiceSpec()):
+def admit_service(tx: Transaction, op: Operation, origin: Origin, stored: Service | None, service: Service) -> None:
+    """Apply the rules for a completed spec, and record in `service` what its caller and its volumes imply."""
+    if exclusive_names(service.spec) - exclusive_names((stored or Service()).spec):
         op.serialize()
-    check_service_change(tx, op.caller_in(tx), spec, before)
-    check_cluster_stays_reachable(tx, op.caller_in(tx), spec, before, op.manager_addresses())
-    check_registry_allowed(tx, spec, before)
-    check_signed(tx, spec, op.proofs, before)
-    _check_no_cycle(tx, spec)
-    check_known_to_all(tx, spec)
-    check_enforceable(tx, spec)
-    claim_names(tx, op, service, stored)
-    require_targets(tx, op, spec)
-    check_ports_free(tx, service.id, spec)
-    check_routes_free(tx, service.id, spec)
+    admit(Stage.SERVICE, Proposal(tx, op, origin, [Change(stored, service)]))
+    goes_back = origin.intent in Intent.SERVICE_ROLLBACK | Intent.RELEASE_ROLLBACK
     record_slice_meaning(tx, service)
     service.shared_volumes[:] = shared_volumes.after_change(stored, service, tx)
     limit_names(op.caller_in(tx), service, stored)
@@ -95,22 +80,3 @@ def exclusive_names(spec: ServiceSpec) -> set[Hashable]:
         *(mount.source for mount in mounts if mount.type == Mount.TYPE_VOLUME and mount.source),
         *(mount.source for mount in data_binds(mounts)),
     }
-
-
-def _check_no_cycle(tx: Transaction, spec: ServiceSpec) -> None:
-    """Refuse services that wait for each other: none would ever start. Raises InvalidArgument."""
-    own = spec.annotations.name
-    for dependency in spec.depends_on:
-        # A depth-first search. Each path lists the service names from the dependency onwards.
-        paths = [[dependency.service]]
-        seen = {dependency.service}
-        while paths:
-            path = paths.pop()
-            other = tx.services.by_name(path[-1])
-            for further in other.spec.depends_on if other is not None else ():
-                if further.service == own:
-                    way = " → ".join([*path, own])
-                    raise InvalidArgument.of("dependency", dependency.service, f"it depends on {own} itself: {way}")
-                if further.service not in seen:
-                    seen.add(further.service)
-                    paths.append([*path, further.service])

@@ -4,18 +4,19 @@ The user's right to deploy the target spec is checked when the update begins (se
 checked then, because that needs a registry. Everything else is checked when the update fails.
 """
 
-import copy
+from dataclasses import replace
 from random import Random
 
 from flota.manager.access.audit import Action, write_own
 from flota.manager.clocks.clock import seconds
-from flota.manager.operations.admission.admission import check_ports_free
-from flota.manager.operations.admission.routes import check_routes_free
-from flota.manager.operations.images.registries import check_registry_allowed
+from flota.manager.operations.admission.admission import Stage, admit
+from flota.manager.operations.admission.change import Change
+from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
 from flota.manager.operations.images.signatures import Unproven, needing_signatures
-from flota.manager.operations.operation import Operation
+from flota.manager.operations.operation import Operation, Operations
 from flota.manager.operations.updates.gate_status import has_not_passed
 from flota.manager.store import Transaction
+from flota.rpc.auth.callers import LOCAL
 from flota.rpc.errors import FlotaError
 from flota.specs.ids import new_id
 from flota.specs.networks.network_options import PREDEFINED
@@ -23,6 +24,8 @@ from flota.specs.rules.images import same_registry
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import UpdateConfig, UpdateStatus
+
+_LEADER = replace(LOCAL, workload="leader")
 
 
 def is_rolling_back(service: Service) -> bool:
@@ -38,24 +41,26 @@ def record_rollback(tx: Transaction, stored: Service, changed: Service) -> None:
         write_own(tx, id, action, seconds(changed.update_status.started_at))
 
 
-def rollback_refusal(tx: Transaction, service: Service) -> str:
-    """The reason why the service cannot be rolled back; empty if it can."""
+def rollback_refusal(operations: Operations, service: Service) -> str:
+    """The reason why the service cannot be rolled back; empty if it can. The audit log gets the refusal of a rule."""
+    tx = operations.store.trial()
     if not service.HasField("previous_spec"):
         return "it has no previous spec that this swarm allows"
     if has_not_passed(service, service.previous_spec):
         return "its previous version has not passed its release command or canary"
-    target = copy.deepcopy(service.previous_spec)
+    target = service.previous_spec
     if gone := _removed_reference(tx, target):
         return f"{gone} was removed"
     for wanted in needing_signatures(tx, target, service.spec):
         if "@" not in wanted.image:
             return f"image {wanted.image} needs a signature, and is not pinned to a digest"
-    try:
-        check_registry_allowed(tx, target, service.spec)
-        check_ports_free(tx, service.id, target)
-        check_routes_free(tx, service.id, target)
-    except FlotaError as error:
-        return str(error)
+    change = Change(service, Service(id=service.id, spec=target))
+    with operations.begin(_LEADER) as op:
+        try:
+            admit(Stage.SERVICE, Proposal(tx, op, Origin(Intent.FAILED_UPDATE), [change]))
+        except FlotaError as error:
+            op.record_refusal("RollbackService", change.name, error)
+            return str(error)
     return ""
 
 

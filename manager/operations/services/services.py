@@ -1,7 +1,6 @@
 """Create, update, roll back and remove services, inside a transaction. No function changes the spec it is given."""
 
 from collections.abc import Collection
-from enum import Enum, auto
 
 from google.protobuf.duration_pb2 import Duration
 
@@ -12,19 +11,17 @@ from flota.manager.access.service_rights import may_change_service
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.homes.placement.lost_writers import note_declared
-from flota.manager.operations.admission.image_volumes import check_files_kept, check_may_prune, keep_one_replica
-from flota.manager.operations.admission.lost_images import check_images_exist
-from flota.manager.operations.admission.service_admission import admit, complete, service_to_change
+from flota.manager.operations.admission.admission import Stage, admit
+from flota.manager.operations.admission.change import Change
+from flota.manager.operations.admission.image_volumes import keep_one_replica
+from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
+from flota.manager.operations.admission.service_admission import admit_service, complete, service_to_change
 from flota.manager.operations.admission.spec_limits import (
-    check_size,
-    check_templates_and_patterns,
     record_template_limits,
     restore_template_limits,
 )
-from flota.manager.operations.admission.volumes import check_volume_options
 from flota.manager.operations.images.registry_logins import keep_admins_login, login_for
 from flota.manager.operations.operation import Operation, check_version
-from flota.manager.operations.rules import check_not_misread, check_service
 from flota.manager.operations.services import runs
 from flota.manager.operations.services.revisions import go_to, is_scaling, record, revision_of
 from flota.manager.operations.services.rollback_targets import (
@@ -39,11 +36,10 @@ from flota.manager.operations.services.rollbacks import has_unsigned_target
 from flota.manager.operations.updates import gate_status, update_status
 from flota.manager.operations.updates.load import keep_scale, scale_rollback_target
 from flota.manager.store import Transaction, tasks_of
-from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
+from flota.rpc.errors import FailedPrecondition
 from flota.specs.access.ownership import HOOK_SERVICE
-from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, mode_of, omits_defaults, with_defaults
+from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, omits_defaults, with_defaults
 from flota.specs.generated_names import made_up_name
-from flota.specs.messages.error_reasons import Reason
 from flota.specs.networks.policy import inherit_allow
 from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_published_by_docker
 from flota.specs.rollout.followed_images import record_rollback, record_update
@@ -52,47 +48,27 @@ from flota.specs.rollout.slots import is_failed_job
 from flota.specs.rollout.updates import is_unsuccessful
 from flota.specs.services.service_tasks import (
     becomes_job,
-    has_job_mode,
     is_another,
     is_asleep,
     is_job,
     is_scheduled,
 )
 from flota.specs.task_states import REPLICAS
-from flota.stacks import lost_writers
-from flota.stacks.last_deploys import DockerDeploy
+from flota.stacks.lost_writers import LostWriters, common_storage, undeclared
+from flota.stacks.successors import runs_same_program
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import ReleaseConfig
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import UpdateStatus, Version
 
-_LARGEST_AS_GIVEN = 256 << 10
+_EDIT = Origin()
 
 
-def create_service(
-    tx: Transaction,
-    op: Operation,
-    spec: ServiceSpec,
-    id: str = "",
-    as_given: bytes = b"",
-    *,
-    goes_back: bool = False,
-    has_passed: bool = False,
-    replaces_docker: bool = False,
-    deployed: Collection[str] = (),
-    awaits_former_writer: bool = False,
-) -> Service:
+def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "", origin: Origin = _EDIT) -> Service:
     """Create a service, with a random name if `spec` has none. If `id` exists, this is a retry and nothing changes.
 
-    `goes_back`: the spec was stored before, so the limits of new specs do not apply.
-
-    `has_passed`: the spec has run before, so its release command does not run again, and it waits for no job.
-
-    `replaces_docker`: the replicas keep the directories that they had under Docker. A stopped service leaves its ports
-    to Docker until its first start, if Docker publishes one.
-
-    `deployed`: the names of the services that the file of a `docker stack deploy` is known to have. With
-    `awaits_former_writer`, a second copy of another one waits for that one, instead of being refused.
+    In a migration, the replicas keep the directories that they had under Docker. A stopped service then leaves its
+    ports to Docker until its first start, if Docker publishes one.
 
     Raises InvalidArgument, PermissionDenied, NotFound (a reference), AlreadyExists (name, port, route), Unsupported.
     """
@@ -103,76 +79,38 @@ def create_service(
     name = asked.annotations.name or made_up_name(op.rng, lambda name: tx.services.by_name(name) is not None)
     asked.annotations.name = name
     op.record("CreateService", name)
-    if not goes_back:
-        check_size(tx, asked, None)
-        check_not_misread(asked, ServiceSpec())
-    check_service(asked)
-    if (holder := tx.services.by_name(name)) is not None:
-        raise AlreadyExists.of("service", name, holder.id)
-    service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=_storable(as_given))
-    _note_explicit_monitors(service, asked, () if has_passed else UPDATE_CONFIGS)
+    admit(Stage.SPEC, Proposal(tx, op, origin, [Change(None, Service(spec=asked))]))
+    goes_back = origin.intent in Intent.ROLLBACK
+    service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=origin.as_given)
+    _note_explicit_monitors(service, asked, () if origin.has_passed else UPDATE_CONFIGS)
     service.takes_additions = True
     _note_release_command(service, asked if goes_back else ServiceSpec())
     complete(tx, op, service.spec, None)
     if goes_back:
         restore_template_limits(tx, service)
     else:
-        check_templates_and_patterns(tx, service.spec, None)
         record_template_limits(tx, service, None)
-    admit(tx, op, service, None)
+    admit_service(tx, op, origin, None, service)
     service.spec_version.index = op.next_version()
     runs.follow_spec(tx, op, service, None)
     if is_job(service):
         _begin_run(service, op.now())
-    service.restored = has_passed
-    if replaces_docker:
+    service.restored = origin.has_passed
+    if origin.intent is Intent.MIGRATION:
         del service.shared_volumes[:]
-    if deployed:
-        others = lost_writers.undeclared(tx.services.by("stack", stack_of(service.spec.annotations)), deployed)
-        if not awaits_former_writer and (why := lost_writers.refusal_of_copy(service, others)):
-            raise FailedPrecondition(why, reason=Reason.FORMER_WRITER)
-        service.undeclared_writers.extend(one.id for one in others if lost_writers.common_storage(service, one))
-    if replaces_docker and service.spec.stopped:
-        ports = ingress_ports(service.spec.endpoint.ports)
+        ports = ingress_ports(service.spec.endpoint.ports) if service.spec.stopped else ()
         service.defers_ports = any(is_published_by_docker(port, tx.nodes) for port in ports)
-    if not has_passed:
+    of_stack = tx.services.by("stack", stack_of(service.spec.annotations)) if origin.deployed else ()
+    unsent = undeclared(of_stack, origin.deployed)
+    service.undeclared_writers.extend(one.id for one in unsent if common_storage(service, one))
+    if not origin.has_passed:
         gate_status.close(service)
     _note_follower(tx, op, service, None)
     tx.create(service)
+    copies = (one for one in unsent if not origin.awaits_former_writer and runs_same_program(service.spec, one.spec))
+    admit(Stage.WRITE, Proposal(tx, op, origin, [Change(None, service)], lost=LostWriters(copies, is_certain=False)))
     record(tx, service, "created", op.now())
     return service
-
-
-class Origin(Enum):
-    """Where the spec of an update comes from."""
-
-    # A user's request, or a loop that acts as a user would.
-    REQUEST = auto()
-    # A rollback to a version that must first pass its release command or canary, or that a large stack's client sends.
-    UNPASSED_VERSION = auto()
-    # A stack's files.
-    FILES = auto()
-    # A stack's revision that was not deployed completely.
-    REVISION = auto()
-    # A stack's revision whose jobs have run, so that the service does not wait for them.
-    COMPLETED_REVISION = auto()
-    # The running commit of a followed stack, which overwrites changes by hand.
-    RUNNING_COMMIT = auto()
-
-    @property
-    def is_stored(self) -> bool:
-        """Whether the spec was accepted before. It skips new limits, and a release command or canary that it passed."""
-        return self in (Origin.REVISION, Origin.COMPLETED_REVISION, Origin.RUNNING_COMMIT)
-
-    @property
-    def is_rollback(self) -> bool:
-        """Whether the present version is rejected, so that no poll may bring its digest back."""
-        return self in (Origin.UNPASSED_VERSION, Origin.REVISION, Origin.COMPLETED_REVISION)
-
-    @property
-    def is_stack(self) -> bool:
-        """Whether a stack gives the spec. Only a stack can turn a service into a job."""
-        return self is Origin.FILES or self.is_stored
 
 
 def update_service(
@@ -181,34 +119,23 @@ def update_service(
     reference: str,
     spec: ServiceSpec,
     version: Version | None = None,
-    as_given: bytes = b"",
-    *,
-    origin: Origin = Origin.REQUEST,
-    explicit_monitors: Collection[str] = (),
-    deployed: Collection[str] = (),
+    origin: Origin = _EDIT,
 ) -> Service:
     """Update a service's spec. Any update runs a failed job again.
 
     An unchanged spec resumes a paused update, clears the result of one that was rolled back, and changes nothing else.
-
-    `as_given` is the spec as a Docker API client sent it. Docker shows even a no-op update, so a no-op with `as_given`
-    is stored, but keeps the rollback target.
-    `deployed`: as in `create_service`, for a deploy by any client.
+    Docker shows even such an update, so with `origin.as_given` it is stored, but keeps the rollback target.
 
     Raises the errors of `create_service`, OutOfSequence, Unsupported (a changed name or mode), FailedPrecondition.
     """
     stored = service_to_change(tx, op, "UpdateService", reference)
-    _check_update(tx, stored, spec, version, origin)
-    # Only a deploy by Docker's client renews its record; other updates repeat the stored one.
-    docker = DockerDeploy.of(Service(as_given=_storable(as_given)))
-    is_dockers_deploy = docker is not None and bool(docker.deployed_at) and docker != DockerDeploy.of(stored)
-    is_deploy = origin is Origin.FILES or is_dockers_deploy
-    changed = _with_spec(tx, op, stored, spec, origin, explicit_monitors, is_deploy)
-    if as_given:
-        changed.as_given = as_given
+    admit(Stage.SPEC, Proposal(tx, op, origin, [Change(stored, Service(spec=spec))], runs.based_on(stored, version)))
+    changed = _with_spec(tx, op, stored, spec, origin)
+    if origin.as_given:
+        changed.as_given = origin.as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
-    if is_deploy:
-        note_declared(changed, deployed, tx)
+    if origin.intent in Intent.DEPLOY | Intent.DOCKER:
+        note_declared(changed, origin.deployed, tx)
     runs_again = (
         is_job(changed)
         and not changed.spec.stopped
@@ -216,7 +143,7 @@ def update_service(
     )
     if changed.spec != stored.spec or is_unsuccessful(stored):
         changed = _with_update_status(changed, stored, op.now())
-    elif not as_given and not runs_again and _has_same_notes(changed, stored):
+    elif not origin.as_given and not runs_again and _has_same_notes(changed, stored):
         return stored
     elif not update_status.is_under_way(stored):
         # Docker's client would take the result of the previous update for the result of this one.
@@ -227,6 +154,7 @@ def update_service(
     if runs_again and changed.job_status == stored.job_status:
         _begin_run(changed, op.now())
     tx.update(changed)
+    admit(Stage.WRITE, Proposal(tx, op, origin, [Change(stored, changed)]))
     return changed
 
 
@@ -235,30 +163,7 @@ def _has_same_notes(changed: Service, stored: Service) -> bool:
     return all(getattr(changed, name) == getattr(stored, name) for name in notes)
 
 
-def _check_update(tx: Transaction, stored: Service, spec: ServiceSpec, version: Version | None, origin: Origin) -> None:
-    """Refuse a spec that is invalid, based on an outdated version, or that changes the service's name or mode."""
-    name = stored.spec.annotations.name
-    if not origin.is_stored:
-        check_size(tx, spec, stored)
-    if not (origin.is_stored or origin.is_rollback):
-        check_not_misread(spec, stored.spec)
-    check_service(spec)
-    check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
-    if spec.annotations.name != name:
-        raise Unsupported(f"service {name} cannot be renamed to {spec.annotations.name!r}: create another one")
-    if not (origin.is_stack and becomes_job(stored.spec, spec)):
-        _check_same_mode(spec, stored)
-
-
-def _with_spec(
-    tx: Transaction,
-    op: Operation,
-    stored: Service,
-    spec: ServiceSpec,
-    origin: Origin,
-    explicit_monitors: Collection[str],
-    is_deploy: bool,
-) -> Service:
+def _with_spec(tx: Transaction, op: Operation, stored: Service, spec: ServiceSpec, origin: Origin) -> Service:
     """Return a copy of the service with the completed and admitted spec.
 
     Admission pins signed images, so the result may equal the stored spec although `spec` does not.
@@ -267,65 +172,47 @@ def _with_spec(
     changed.CopyFrom(stored)
     changed.spec.CopyFrom(with_defaults(spec))
     changed.defers_ports = defers_ports(stored) and spec.stopped
-    _note_explicit_monitors(changed, spec, {*stored.explicit_monitors, *explicit_monitors})
+    _note_explicit_monitors(changed, spec, {*stored.explicit_monitors, *origin.explicit_monitors})
     changed.spec.task.container.registry_auth = login_for(spec, stored.spec)
     complete(tx, op, changed.spec, stored.spec)
     keep_admins_login(tx, op.caller_in(tx), changed.spec, stored.spec)
-    if is_deploy or origin.is_stack:
+    if origin.is_stack or origin.intent is Intent.DOCKER:
         changed.scaled_from = 0
     elif changed.spec.replicated != stored.spec.replicated:
         changed.scaled_from = stored.scaled_from or stored.spec.replicated.replicas
     if changed.spec != stored.spec:
-        if not origin.is_stored:
-            check_templates_and_patterns(tx, changed.spec, stored)
+        if origin.intent is not Intent.STACK_ROLLBACK:
             record_template_limits(tx, changed, stored)
-        admit(tx, op, changed, stored)
-        check_volume_options(tx, changed.spec, stored)
-        goes_back = origin.is_stored or origin.is_rollback
-        if not goes_back:
-            check_files_kept(tx, stored, changed.spec)
+        admit_service(tx, op, origin, stored, changed)
         if is_another(stored.spec.task, changed.spec.task):
-            changed.went_back = goes_back
+            changed.went_back = origin.intent in Intent.ROLLBACK
     return changed
 
 
 def _as_new_revision(tx: Transaction, op: Operation, changed: Service, stored: Service, origin: Origin) -> Service:
     """Begin the update to a changed spec, and record both specs in the history."""
     _begin_update(tx, op, changed, stored)
-    if not (origin.is_stored or origin.is_rollback):
+    if origin.intent not in Intent.ROLLBACK:
         _note_release_command(changed, stored.spec)
     _note_follower(tx, op, changed, stored)
     record_update(changed)
-    if origin.is_rollback:
+    if origin.rejects_version:
         record_rollback(changed, stored)
     is_new_version = gate_status.is_new_version(stored.spec, changed.spec)
-    if origin.is_stored and not gate_status.has_not_passed(stored, changed.spec):
+    if origin.intent is Intent.STACK_ROLLBACK and not gate_status.has_not_passed(stored, changed.spec):
         update_status.leave_gate(changed)
     elif is_new_version:
         gate_status.close(changed)
     if is_asleep(stored) and is_another(stored.spec.task, changed.spec.task):
         # No outdated task will begin the update, and only an update runs the failure action.
         changed = update_status.begun(changed, "update in progress", op.now())
-    if origin is Origin.COMPLETED_REVISION:
+    if origin.has_passed:
         changed.restored = True
     elif is_new_version:
         changed.restored = False
     record(tx, stored, "created", seconds(stored.meta.created_at))
     record(tx, changed, "updated", op.now())
     return changed
-
-
-def _check_same_mode(spec: ServiceSpec, stored: Service) -> None:
-    if mode_of(spec) != (mode := mode_of(stored.spec)):
-        message = f"the mode of service {stored.spec.annotations.name} cannot be changed: it is {mode}"
-        raise Unsupported(message, reason=Reason.JOB_MODE_FIXED if has_job_mode(stored.spec) else None)
-
-
-def _storable(as_given: bytes) -> bytes:
-    """Return `as_given`. Raises InvalidArgument if it is too large."""
-    if len(as_given) > _LARGEST_AS_GIVEN:
-        raise InvalidArgument.of("as_given", f"{len(as_given)} bytes", f"at most {_LARGEST_AS_GIVEN} are allowed")
-    return as_given
 
 
 def _note_explicit_monitors(service: Service, asked: ServiceSpec, known: Collection[str]) -> None:
@@ -462,8 +349,7 @@ def roll_back_service(
         return stored
     else:
         raise FailedPrecondition(f"service {name} has no previous spec to go back to")
-    check_images_exist(tx, op, changed.spec)
-    return _go_back(tx, op, changed, stored, revision, is_release=False)
+    return _go_back(tx, op, changed, stored, revision, Origin(Intent.SERVICE_ROLLBACK))
 
 
 def restore_service(
@@ -474,11 +360,10 @@ def restore_service(
     An automatic rollback keeps the update's failure, because no user has seen it yet.
     """
     stored = service_to_change(tx, op, "UpdateService", id)
-    check_service(spec)
     changed = Service()
     changed.CopyFrom(stored)
     go_to(changed, spec, version or Version(index=op.next_version()))
-    changed = _go_back(tx, op, changed, stored, 0, is_release=True)
+    changed = _go_back(tx, op, changed, stored, 0, Origin(Intent.RELEASE_ROLLBACK))
     record(tx, changed, "updated", op.now())
     if update_status.is_under_way(changed):
         changed.update_status.message = "rolled back with the release of its stack"
@@ -490,19 +375,19 @@ def restore_service(
 
 
 def _go_back(
-    tx: Transaction, op: Operation, changed: Service, stored: Service, revision: int, *, is_release: bool
+    tx: Transaction, op: Operation, changed: Service, stored: Service, revision: int, origin: Origin
 ) -> Service:
-    _check_same_mode(changed.spec, stored)
+    admit(Stage.SPEC, Proposal(tx, op, origin, [Change(stored, changed)]))
     earlier = changed.spec.SerializeToString(deterministic=True)
     # A release decides that itself.
-    if not is_release:
+    if origin.intent is not Intent.RELEASE_ROLLBACK:
         keep_one_replica(tx, stored, changed.spec)
     complete(tx, op, changed.spec, stored.spec)
     if gate_status.has_not_passed(stored, changed.spec):
-        return update_service(tx, op, stored.id, changed.spec, origin=Origin.UNPASSED_VERSION)
+        return update_service(tx, op, stored.id, changed.spec, origin=Origin(Intent.GATED_ROLLBACK))
     changed.defers_ports = defers_ports(stored) and changed.spec.stopped
     changed.went_back = True
-    admit(tx, op, changed, stored, goes_back=True)
+    admit_service(tx, op, origin, stored, changed)
     if changed.spec.SerializeToString(deterministic=True) != earlier:
         # The spec resolves differently now, as when a secret was recreated, so the revision's old tasks are outdated.
         changed.spec_version.index = op.next_version()
@@ -512,6 +397,7 @@ def _go_back(
     _note_follower(tx, op, changed, stored)
     record_rollback(changed, stored)
     tx.update(changed)
+    admit(Stage.WRITE, Proposal(tx, op, origin, [Change(stored, changed)]))
     return changed
 
 
@@ -536,14 +422,13 @@ def _begin_rollback(tx: Transaction, op: Operation, changed: Service, stored: Se
     changed.update_status.message = "manually requested rollback" + (f" to revision {revision}" if revision else "")
 
 
-def remove_service(tx: Transaction, op: Operation, reference: str, *, prunes: bool = False) -> None:
+def remove_service(tx: Transaction, op: Operation, reference: str, origin: Origin = _EDIT) -> None:
     """Remove a service, its history and webhook; its tasks are then stopped.
 
-    Raises NotFound, PermissionDenied, and FilesAtRisk if a deploy `prunes` it.
+    Raises NotFound, PermissionDenied, and FilesAtRisk if Docker's deploy prunes it.
     """
     service = service_to_change(tx, op, "RemoveService", reference)
-    if prunes:
-        check_may_prune(tx, service)
+    admit(Stage.REQUEST, Proposal(tx, op, origin, [Change(service, None)]))
     tx.remove(service)
     remove_webhooks(tx, HOOK_SERVICE, service.id)
     if (history := tx.histories.get(service.id)) is not None:

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from flota.manager.controllers.stacks.network_modes import may_lose_networks
+from flota.manager.operations.admission.network_modes import may_lose_networks
 from flota.manager.problems.model import (
     ADVICE,
     WARNING,

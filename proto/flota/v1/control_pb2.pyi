@@ -2745,6 +2745,9 @@ class CheckChangesRequest(_message.Message):
     FROM_FILE_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     ONLY_ASKS_FIELD_NUMBER: _builtins.int
+    IS_ATTEMPT_FIELD_NUMBER: _builtins.int
+    WAITING_SERVICE_ID_FIELD_NUMBER: _builtins.int
+    DEPLOYED_SERVICES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     @_deprecated("""This field has been marked as deprecated using proto field options.""")
     def deployed_stack(self) -> _builtins.str: ...
@@ -2755,8 +2758,16 @@ class CheckChangesRequest(_message.Message):
     """The specs come from a Compose file, so a volume without a stack's label is an external one, which must exist."""
     only_asks: _builtins.bool
     """The caller only queries its permissions. A denial is returned in `denied` and is not recorded in the audit log."""
+    is_attempt: _builtins.bool
+    """The caller would make the changes next. The audit log therefore has a refusal, as that of the refused call."""
+    waiting_service_id: _builtins.str
+    """`docker stack deploy` has created this service, which waits for a former writer (Service.undeclared_writers).
+    It is refused unless that writer is among `deployed_services`, the names of all services of the file.
+    """
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckChangesRequest.Change]: ...
+    @_builtins.property
+    def deployed_services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -2764,10 +2775,13 @@ class CheckChangesRequest(_message.Message):
         from_file: _builtins.bool = ...,
         changes: _abc.Iterable[Global___CheckChangesRequest.Change] | None = ...,
         only_asks: _builtins.bool = ...,
+        is_attempt: _builtins.bool = ...,
+        waiting_service_id: _builtins.str = ...,
+        deployed_services: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "deployed_stack", b"deployed_stack", "from_file", b"from_file", "only_asks", b"only_asks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "deployed_services", b"deployed_services", "deployed_stack", b"deployed_stack", "from_file", b"from_file", "is_attempt", b"is_attempt", "only_asks", b"only_asks", "waiting_service_id", b"waiting_service_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1597,7 +1597,10 @@ class PlanStackRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     INPUT_FIELD_NUMBER: _builtins.int
+    IS_ATTEMPT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    is_attempt: _builtins.bool
+    """The caller would deploy next. The audit log therefore has a refusal, as that of ApplyStack."""
     @_builtins.property
     def input(self) -> Global___DeployInput: ...
     def __init__(
@@ -1605,10 +1608,11 @@ class PlanStackRequest(_message.Message):
         *,
         name: _builtins.str = ...,
         input: Global___DeployInput | None = ...,
+        is_attempt: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["input", b"input"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["input", b"input", "is_attempt", b"is_attempt", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from flota.manager.operations.admission.proposal import Intent, Origin
 from flota.manager.operations.secrets import secrets_and_configs
 from flota.manager.operations.services import services, update_controls
 from flota.rpc.errors import FailedPrecondition
@@ -38,7 +39,7 @@ async def go_back(web: Releases, how: str, number: int) -> None:
         await web.do(services.roll_back_service, web.id, number)
     else:
         spec = web.world.store.histories.get(web.id).revisions[number - 1].spec
-        await web.do(partial(services.update_service, origin=services.Origin.REVISION), web.id, spec)
+        await web.do(partial(services.update_service, origin=Origin(Intent.STACK_ROLLBACK)), web.id, spec)
 
 
 @pytest.mark.parametrize("how", ["service", "stack"])

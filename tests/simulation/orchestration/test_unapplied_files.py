@@ -5,7 +5,7 @@ import copy
 
 import pytest
 
-from flota.manager.controllers.stacks import file_guard
+from flota.manager.controllers.stacks import planning
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.homes.preflight import external_volumes
@@ -59,7 +59,7 @@ async def deploy_as_0_10(world, text, monkeypatch):
     if "seccomp" in text:
         spec.warnings[:] = ["compose.yml:1: security_opt: seccomp:a.json (db) is ignored: tasks have no such setting"]
     with monkeypatch.context() as patched:
-        patched.setattr(file_guard, "judge", accept)
+        patched.setattr(planning._Planner, "_admit_files", accept)
         await world.submit("ApplyStack", DeployInput(spec=spec))
     await asyncio.sleep(100)
 

@@ -15,6 +15,7 @@ from flota.manager.clocks import time_slicing
 from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.stacks import lock, release
 from flota.manager.controllers.stacks.admission import Submission
+from flota.manager.operations.admission.proposal import Origin
 from flota.manager.operations.networks import networks
 from flota.manager.operations.services import services
 from flota.specs.rollout import slots, updates
@@ -141,7 +142,7 @@ class Cell:
     async def change(self, apply, as_given=b""):
         spec = copy.deepcopy(self.world.service(NAME).spec)
         apply(spec)
-        return await self.world.do(services.update_service, NAME, spec, None, as_given)
+        return await self.world.do(services.update_service, NAME, spec, None, Origin(as_given=as_given))
 
     def new_version(self, spec):
         spec.task.container.image = "app:3"

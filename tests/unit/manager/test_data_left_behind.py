@@ -1,7 +1,7 @@
 """The warning about data that a new placement leaves behind."""
 
 from flota.manager.findings import data
-from flota.manager.findings.change import Change
+from flota.manager.operations.admission.change import Change
 from flota.specs.findings import Severity
 from tests.unit.manager.scheduler.objects import node, service, store_of, task
 

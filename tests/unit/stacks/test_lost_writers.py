@@ -10,6 +10,7 @@ DEVICE = "volume-opt=o=bind,volume-opt=device=/srv/db"
     volume=("data", "data", DB),
     path=("/srv/db", "/srv/db/", service("db", "/srv/db")),
     below_the_path=("/srv/db", "/srv/db/data", service("db", "/srv/db")),
+    above_the_path=("/srv/db/data", "/srv/db", service("db", "/srv/db/data")),
     same_device=("/srv/db", f"new,{DEVICE}", service("db", f"old,{DEVICE}")),
     per_slot=("v1", "v{{.Task.Slot}}", service("db", "v{{.Task.Slot}}", replicas=3)),
     named_by_service=("", "{{.Service.Name}}", service("db", "{{.Service.Name}}")),
@@ -22,3 +23,5 @@ DEVICE = "volume-opt=o=bind,volume-opt=device=/srv/db"
 )
 def test_two_services_write_to_the_same_storage(expected, given):
     assert lost_writers.common_storage(service("postgres", given[0]), given[1]) == expected
+    refusal = lost_writers.LostWriters([service("cache", "other"), given[1]]).refusal(service("postgres", given[0]))
+    assert f" {expected}, as does service db," in refusal if expected else not refusal

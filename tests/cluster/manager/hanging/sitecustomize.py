@@ -45,7 +45,7 @@ def prepare_process(module):
 
 PREPARE = {
     "flota.manager.clocks.hang_timer": lambda module: vars(module).update(HANG_SECONDS=HANG_SECONDS),
-    "flota.manager.operations.services.services": prepare_services,
+    "flota.manager.operations.admission.service_rules": prepare_services,
     "flota.manager.process": prepare_process,
 }
 

@@ -5,6 +5,7 @@ import pytest
 from flota.client.text.formatting import change_text
 from flota.manager.access import audit, audit_changes
 from flota.manager.access.users import Users
+from flota.manager.operations.admission.proposal import Origin
 from flota.manager.operations.services import services
 from flota.manager.operations.swarm import git_sync
 from flota.manager.store.transaction import Write
@@ -38,7 +39,7 @@ async def test_only_the_effective_actions_of_a_transaction_are_recorded(swarm):
     web = spec("web", "replicated { replicas: 3 } task { container { image: 'b:2' env: ['A=1', 'B=3', 'C=4'] } }")
 
     def deploy(tx, op):
-        services.update_service(tx, op, "db", swarm.cluster.service("db").spec, as_given=b"{}")
+        services.update_service(tx, op, "db", swarm.cluster.service("db").spec, origin=Origin(as_given=b"{}"))
         services.update_service(tx, op, "web", web)
 
     await swarm.do("", deploy)

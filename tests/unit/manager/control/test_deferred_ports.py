@@ -7,6 +7,7 @@ import pytest
 from google.protobuf import text_format
 
 from flota.manager.dispatcher.networks.peers import services_of
+from flota.manager.operations.admission.proposal import Intent, Origin
 from flota.manager.operations.services import services
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -23,7 +24,7 @@ async def migrate(swarm, text):
     spec = text_format.Parse(
         f'annotations {{ name: "web" }} task {{ container {{ image: "web" }} }} {text} {PORT}', ServiceSpec()
     )
-    await swarm.do("", partial(services.create_service, replaces_docker=True), spec)
+    await swarm.do("", partial(services.create_service, origin=Origin(Intent.MIGRATION)), spec)
 
 
 def is_published(cluster):

@@ -4,14 +4,17 @@ from contextlib import nullcontext
 
 import pytest
 
-from flota.manager.controllers.stacks.data_guard import refusal_to_undo
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
+from flota.manager.operations.admission.admission import Stage, admit_in_steps
+from flota.manager.operations.admission.change import Change
 from flota.manager.operations.admission.image_volumes import FilesAtRisk
+from flota.manager.operations.admission.proposal import Intent, Origin, Proposal, ShownInPlan
 from flota.manager.operations.services import services
 from flota.stacks.model import StackState
-from flota.stacks.plan import DeployPlan, Step
+from flota.stacks.plan import DeployPlan
 from flota.stacks.translation.names import IMAGE
+from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import SOURCE_FAULT_FILES_AT_RISK
 from flota.v1.stack_pb2 import DeployInput
 from tests.unit.manager.control.users import act_as, copy, spec
@@ -197,13 +200,15 @@ async def test_a_deploy_does_not_prune_the_files(swarm, prune, state, words):
 
 @pytest.mark.parametrize("holds_files", [True, False])
 @pytest.mark.parametrize(
-    ("step", "words"),
-    [
-        (Step("service", "db", "remove"), "flota service rm db"),
-        (Step("service", "db", "change", spec=spec("db", text(rest=TWO_REPLICAS))), "a second replica"),
-    ],
+    ("after", "words"),
+    [(None, "flota service rm db"), (Service(spec=spec("db", text(rest=TWO_REPLICAS))), "a second replica")],
 )
-async def test_drift_is_not_undone_if_that_loses_files(swarm, step, words, holds_files):
-    state = StackState(services={"db": await swarm.create("", "db", text())})
+async def test_drift_is_not_undone_if_that_loses_files(swarm, after, words, holds_files):
+    before = await swarm.create("", "db", text())
     await start(swarm, holds_files=holds_files)
-    assert (words in refusal_to_undo(swarm.store, DeployPlan("shop", (step,)), state)) == holds_files
+    origin, plan = Origin(Intent.GIT_ROLLBACK), (DeployPlan("shop", ()), StackState())
+    with (
+        swarm.operations.begin(act_as(swarm, "")) as op,
+        pytest.raises(ShownInPlan, match=words) if holds_files else nullcontext(),
+    ):
+        await admit_in_steps(Stage.PLAN, Proposal(await op.trial(), op, origin, [Change(before, after)], plan=plan))

@@ -1,6 +1,5 @@
 """Only a deploy ends the wait of a service that `docker stack deploy` has added beside a former writer."""
 
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -8,9 +7,10 @@ import pytest
 from flota.docker_api import stack_deploys
 from flota.docker_api.translation import original_spec
 from flota.docker_api.translation.fields import Fields
+from flota.manager.control.services import create_as_requested, update_as_requested
 from flota.manager.homes.placement import lost_writers
-from flota.manager.operations.services import services
 from flota.stacks.translation.names import IMAGE
+from flota.v1.control_pb2 import CreateServiceRequest, UpdateServiceRequest
 from flota.v1.objects_pb2 import Task
 from tests.unit.manager.control.users import spec, volume
 
@@ -31,11 +31,11 @@ def as_given(body, asked, stored=None):
 @pytest.mark.parametrize(("body", "waits"), [(UPDATE, True), (DEPLOY, False)])
 async def test_only_a_deploy_declares_the_former_writer(swarm, body, waits):
     former, renamed = writer("s_db"), writer("s_postgres")
-    stored = await swarm.do("", services.create_service, former, "", as_given(DEPLOY, former))
-    added = await swarm.do(
-        "", partial(services.create_service, deployed=["s_postgres"], awaits_former_writer=True), renamed
-    )
+    await swarm.do("", create_as_requested, CreateServiceRequest(as_given=as_given(DEPLOY, former)), former)
+    request = CreateServiceRequest(deployed_services=["s_postgres"], awaits_former_writer=True)
+    added, stored = await swarm.do("", create_as_requested, request, renamed), swarm.cluster.service("s_db")
     former.annotations.labels["note"] = "x"
-    update = partial(services.update_service, deployed=["s_db", "s_postgres"])
-    await swarm.do("", update, "s_db", former, None, as_given(body, former, stored))
+    update = UpdateServiceRequest(service_id="s_db", spec=former, version=stored.meta.version)
+    update.as_given, update.deployed_services[:] = as_given(body, former, stored), ["s_db", "s_postgres"]
+    await swarm.do("", update_as_requested, update)
     assert bool(list(lost_writers.bindings(Task(service_id=added.id), swarm.store))) == waits

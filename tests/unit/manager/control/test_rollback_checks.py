@@ -16,7 +16,7 @@ NEXT = "task { container { image: 'busybox' } } update { failure_action: FAILURE
 
 
 def refusal(swarm):
-    return rollback_refusal(swarm.store.trial(), swarm.cluster.service("web"))
+    return rollback_refusal(swarm.operations, swarm.cluster.service("web"))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,134 @@
+"""The admission rules that keep a change from losing, splitting or corrupting data."""
+
+import asyncio
+
+from flota.manager.homes.placement import shared_volumes
+from flota.manager.homes.preflight.external_volumes import judge as judge_external_volumes
+from flota.manager.operations.admission.image_volumes import (
+    FilesAtRisk,
+    check_files_kept,
+    check_may_prune,
+    check_may_scale,
+)
+from flota.manager.operations.admission.proposal import (
+    Proposal,
+    ServiceRefused,
+    ShownInPlan,
+    each_removed,
+    each_written,
+    whole,
+)
+from flota.manager.operations.admission.volumes import check_volume_options
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.findings import Finding, Severity
+from flota.specs.messages.error_reasons import Reason
+from flota.stacks.orphaned_data import OrphanedData, orphaned_data
+from flota.stacks.records import CONVERGED
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import TaskState
+
+_ANY_ORDER = "if the file has both, repeat the deploy: Docker's client sends them in any order"
+
+
+@whole
+async def external_volumes(proposal: Proposal) -> None:
+    """Refuse a new mount of an external volume that exists nowhere. A stack's revision lists all missing ones."""
+    op, files = proposal.op, proposal.files
+    if files is None:
+        before = [change.before.spec for change in proposal.changes if change.before is not None]
+        after = [change.after.spec for change in proposal.changes if change.after is not None]
+    else:
+        before = [service.spec for service in files.state.services.values()]
+        before += [spec for revision in files.last.revisions for spec in revision.services]
+        after = list(files.stack.services)
+    verdict = await judge_external_volumes(after, before, proposal.tx, op.volumes_on, op.may_have_backup)
+    if files is not None:
+        files.stack.unapplied |= verdict.entries
+    if verdict.refusal:
+        raise ShownInPlan(verdict.refusal)
+
+
+@each_removed
+def pruned_files(proposal: Proposal, service: Service) -> None:
+    check_may_prune(proposal.tx, service)
+
+
+@each_written
+def lost_writers(proposal: Proposal, before: Service | None, after: Service) -> None:
+    """Refuse a new service that would write to the storage of one that the file has lost."""
+    if before is not None or not (why := proposal.lost.refusal(after)):
+        return
+    if proposal.lost.is_certain:
+        raise ServiceRefused.of(after, why)
+    raise FailedPrecondition(f"{why} ({_ANY_ORDER})", reason=Reason.FORMER_WRITER)
+
+
+@whole
+async def left_data(proposal: Proposal) -> None:
+    """Refuse a plan that would orphan a mount's data, if a remedy exists. Warn of other such plans."""
+    for orphan in await _warn_of_orphans(proposal):
+        if orphan.remedy:
+            raise FailedPrecondition(f"{orphan.change}: {orphan.remedy}")
+
+
+@whole
+async def warn_of_left_data(proposal: Proposal) -> None:
+    await _warn_of_orphans(proposal)
+
+
+async def _warn_of_orphans(proposal: Proposal) -> list[OrphanedData]:
+    assert proposal.plan is not None
+    tx, (plan, state) = proposal.tx, proposal.plan
+    tasks = {name: tx.tasks.by("service", service.id) for name, service in state.services.items()}
+    nodes = list(tx.nodes)
+    # The history of tasks is short, so rejected tasks alone do not prove that a service never ran.
+    has_run = any(one.outcome == CONVERGED for one in tx.stack_revisions.by("stack", plan.stack))
+
+    def never_ran(name: str) -> bool:
+        states = {task.status.state for task in tasks[name] if task.status.state >= TaskState.TASK_STATE_STARTING}
+        return not has_run and states == {TaskState.TASK_STATE_REJECTED}
+
+    def work() -> list[OrphanedData]:
+        live = {name: service.spec for name, service in state.services.items()}
+        after = (live.get(step.name) if step.untouched else step.spec for step in plan.steps)
+        wanted = [spec for spec in after if isinstance(spec, ServiceSpec)]
+        volumes = {volume.name for node in nodes for volume in node.description.volumes}
+        return list(orphaned_data(plan.stack, wanted, live, volumes, set(filter(never_ran, live))))
+
+    orphans = await asyncio.to_thread(work)
+    proposal.warnings.extend(Finding(orphan.change, Severity.DATA_LOSS) for orphan in orphans)
+    return orphans
+
+
+@whole
+async def undone_files(proposal: Proposal) -> None:
+    """Refuse to undo what a `stack sync` could not undo either, because a removal or a replica would lose files."""
+    try:
+        for before, after in proposal.changes:
+            if before is not None and after is None:
+                check_may_prune(proposal.tx, before)
+            elif before is not None and after is not None:
+                check_may_scale(proposal.tx, before, after.spec)
+            await asyncio.sleep(0)
+    except FilesAtRisk as error:
+        raise ShownInPlan(str(error)) from None
+
+
+@each_written
+def volume_options(proposal: Proposal, before: Service | None, after: Service) -> None:
+    if before is not None:
+        check_volume_options(proposal.tx, after.spec, before)
+
+
+@each_written
+def kept_files(proposal: Proposal, before: Service | None, after: Service) -> None:
+    if before is not None:
+        check_files_kept(proposal.tx, before, after.spec)
+
+
+@each_written
+def split_volumes(proposal: Proposal, before: Service | None, after: Service) -> None:
+    """Refuse replicas that would each write to their own node's volume. Any service of the change may tie them."""
+    if why := shared_volumes.refusal(before, after, proposal.tx):
+        raise ServiceRefused.of(after, why)
