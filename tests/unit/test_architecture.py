@@ -337,7 +337,7 @@ PLACEMENT_QUESTIONS = {
     "modes/global_services modes/jobs supervision/disruption update/stalls access/quotas",
     "whether a task must leave its node": "services/service_tasks model/task_version lost_nodes/returned "
     "scheduler/slot_reservations findings/data findings/nodes moves/decide moves/loop",
-    "which nodes may keep a service's images": "images/replicator images/rights images/service_copies update/prefetch "
+    "which nodes may keep a service's images": "images/replicator images/access images/service_copies update/prefetch "
     "stacks/build_architectures images/grants controllers/job_images admission/lost_images",
     "which nodes may keep a service's data": "placement/homes placement/common_homes "
     "placement/bind_homes placement/bind_placement placement/external_volumes control/one_offs",
