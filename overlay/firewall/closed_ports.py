@@ -2,19 +2,17 @@
 
 The rules of iptables and nftables are evaluated for all ports at once, for the first packet of a client that no rule
 names. A rule that might accept the packet counts as accepting it, so that unknown expressions cause no false warning.
-A set of ports is an integer with one bit for each port.
 """
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from functools import cache, reduce
-from operator import or_
+from functools import cache
 from typing import Any, NamedTuple
 
 from flota.overlay.firewall.dropping_chains import MAY_ACCEPT, NO_EFFECT, Json, matches, without_verdict_map
+from flota.overlay.firewall.port_set import ALL_PORTS, NO_PORTS, PortSet, union
 
-ALL_PORTS = (1 << 65536) - 2
 # The known parts of a packet, by the keys of nftables' meta and ct expressions. With the key `client`, the client may
 # be one that a rule names.
 type Packet = Mapping[str, str]
@@ -26,7 +24,7 @@ class Rule(NamedTuple):
     """A rule, as it applies to one packet."""
 
     # The ports for which it may match, and whether it does for certain.
-    ports: int
+    ports: PortSet
     is_certain: bool
     # accept, drop, reject, return, jump or goto; the last two have a target.
     verdict: str
@@ -36,19 +34,19 @@ class Rule(NamedTuple):
 type Chains = Callable[[str], Iterable[Rule]]
 
 
-def closed_ports(chains: Chains, name: str, policy: str) -> int:
+def closed_ports(chains: Chains, name: str, policy: str) -> PortSet:
     """Return the ports for which a chain with this policy certainly drops the packet."""
 
     @cache
-    def evaluate(chain: str) -> tuple[int, int]:
+    def evaluate(chain: str) -> tuple[PortSet, PortSet]:
         """Return the ports that the chain may accept, and those for which it may return."""
-        accepted = returned = 0
+        accepted = returned = NO_PORTS
         left = ALL_PORTS
         for rule in chains(chain):
             if not (ports := rule.ports & left):
                 continue
             if rule.is_certain:
-                left &= ~ports
+                left -= ports
             if rule.verdict == "accept":
                 accepted |= ports
             elif rule.verdict == "return":
@@ -63,18 +61,7 @@ def closed_ports(chains: Chains, name: str, policy: str) -> int:
         return accepted, returned | left
 
     accepted, returned = evaluate(name)
-    return ALL_PORTS & ~(accepted | returned if policy == "accept" else accepted)
-
-
-def ranges(ports: int) -> Iterator[tuple[int, int]]:
-    """Yield the first and the last port of each range in a set."""
-    for run in re.finditer("1+", f"{ports:b}"[::-1]):
-        yield run.start(), run.end() - 1
-
-
-def span(first: int, last: int) -> int:
-    """Return the set of the ports from `first` to `last`."""
-    return (2 << last) - (1 << first) if first <= last else 0
+    return ALL_PORTS - (accepted | returned if policy == "accept" else accepted)
 
 
 def iptables_chains(listing: str, packet: Packet) -> Chains:
@@ -96,8 +83,8 @@ def _iptables_rule(line: str, packet: Packet) -> Rule | None:
             return Rule(ports, is_certain, "jump" if option == "-j" else "goto", value)
         if option in ("--dport", "--dports", "--ports"):
             ends = (part.partition(":") for part in value.split(","))
-            named = reduce(or_, (span(int(first), int(last or first)) for first, _, last in ends))
-            ports &= ~named if negation else named
+            named = union(PortSet.span(int(first), int(last or first)) for first, _, last in ends)
+            ports = ports - named if negation else ports & named
         elif (is_match := _option_matches(option, value, packet)) is None:
             is_certain = False
         elif is_match == bool(negation):
@@ -157,34 +144,35 @@ def _nftables_rule(statements: Sequence[Json], packet: Packet, elements: Callabl
     return None
 
 
-def _matching_ports(match: Json, packet: Packet, elements: Callable[[str], list[Any]]) -> int | None:
+def _matching_ports(match: Json, packet: Packet, elements: Callable[[str], list[Any]]) -> PortSet | None:
     """Return the ports for which the packet matches an expression; None if that cannot be determined."""
     payload = match["left"].get("payload", {})
     header, anywhere = ("ip", "0.0.0.0") if packet["nfproto"] == "ipv4" else ("ip6", "::")
     if payload.get("protocol", "th") not in ("ether", header, "th", packet["l4proto"]):
-        return 0
+        return NO_PORTS
     if payload.get("field") == "saddr" and match["right"] != {"prefix": {"addr": anywhere, "len": 0}}:
         if "client" in packet:
             return None
-        return ALL_PORTS if match["op"] == "!=" else 0
+        return ALL_PORTS if match["op"] == "!=" else NO_PORTS
     if payload.get("field") == "dport" and match["op"] in ("==", "!="):
         named = _named_ports(match["right"], elements)
-        return ~named if match["op"] == "!=" else named
-    is_match = matches(match, packet)
-    return None if is_match is None else ALL_PORTS * is_match
+        return ALL_PORTS - named if match["op"] == "!=" else named
+    if (is_match := matches(match, packet)) is None:
+        return None
+    return ALL_PORTS if is_match else NO_PORTS
 
 
-def _named_ports(value: Any, elements: Callable[[str], list[Any]]) -> int:
+def _named_ports(value: Any, elements: Callable[[str], list[Any]]) -> PortSet:
     """Raises ValueError for an unknown form."""
     match value:
         case int():
-            return 1 << value
+            return PortSet.span(value, value)
         case {"range": [int(first), int(last)]}:
-            return span(first, last)
+            return PortSet.span(first, last)
         case {"set": inner} | {"elem": {"val": inner}}:
             return _named_ports(inner, elements)
         case str() if value.startswith("@"):
             return _named_ports(elements(value[1:]), elements)
         case list():
-            return reduce(or_, (_named_ports(element, elements) for element in value), 0)
+            return union(_named_ports(element, elements) for element in value)
     raise ValueError(f"unknown ports {value!r}")

@@ -1,46 +1,76 @@
 """Finds the ports that the node's firewalls deny. The result is only reported: admission.py lets the kernel decide.
 
+For each protocol and IP version, this module imagines the first packet of a client, and has closed_ports.py evaluate
+every foreign chain for it. That answers three questions:
+
+1. Which ports does each input chain close for a client that no rule names? A report names that chain.
+2. Which ports are closed for every client, on every outer interface? The others admit some clients.
+3. Which ports do the forward chains close? Those stay closed even if they bypass the input chains.
+
 Blocking: call it in the node's namespace.
 """
 
 import socket
-from collections.abc import Iterator, Mapping, Sequence
-from functools import cache, partial, reduce
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, partial
 from ipaddress import ip_address
-from operator import and_, or_
 from typing import NamedTuple
 
 from flota.overlay.addresses import UPLINK_PREFIX, version_of
-from flota.overlay.firewall.closed_ports import Chains, Packet, closed_ports, iptables_chains, nftables_chains, ranges
+from flota.overlay.firewall.closed_ports import Chains, Packet, closed_ports, iptables_chains, nftables_chains
 from flota.overlay.firewall.dropping_chains import Json
+from flota.overlay.firewall.port_set import NO_PORTS, PortSet, intersection, union
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.specs.networks.node_ports import TCP, UDP
 from flota.v1.objects_pb2 import BypassedPorts
 
-_MAX_ADDRESSES = _MAX_INTERFACES = 4
+_MAX_ADDRESSES = 4
+# Each further interface costs another evaluation of all input chains.
+_MAX_OTHER_INTERFACES = 4
 # The interfaces of flota and of Docker, which have no outside clients.
 _INNER = (UPLINK_PREFIX, "docker", "br-")
-_UFW_RULES = "ufw-user-input"
+# The chains that hold the rules of `ufw allow` and `ufw deny`, by IP version.
+_UFW_RULES = {4: "ufw-user-input", 6: "ufw6-user-input"}
+# The value of `only_ip_version` for a port that is closed in each of the node's IP versions.
+_EVERY_VERSION = 0
 
 
 class Denial(NamedTuple):
-    """The ports of one protocol that one chain denies, as sets of closed_ports.py."""
+    """The ports of one protocol that one input chain denies."""
 
     # The fields that all reported ranges share.
     common: BypassedPorts
-    ports: int
-    # Those that no rule may open for some clients, and those that forward rules close too.
-    for_all: int
-    forward: int
+    ports: PortSet
+    # The answers to questions 2 and 3, which cover all chains.
+    closed_to_everyone: PortSet
+    closed_when_forwarded: PortSet
 
-    def reported(self, among: int, container: str = "") -> Iterator[BypassedPorts]:
-        """Yield the ranges of the denied ports that are in the set `among`."""
-        for admits_some, ports in ((False, self.for_all), (True, ~self.for_all)):
-            for first, last in ranges(self.ports & ports & among):
-                found = BypassedPorts(first=first, last=last, admits_some=admits_some, container=container)
-                found.MergeFrom(self.common)
-                yield found
+    def reported(self, among: PortSet, container: str = "") -> Iterator[BypassedPorts]:
+        """Yield the ranges of the denied ports that are in `among`."""
+        denied = self.ports & among
+        for admits_some, ports in ((False, denied & self.closed_to_everyone), (True, denied - self.closed_to_everyone)):
+            for first, last in ports.ranges():
+                report = BypassedPorts(first=first, last=last, admits_some=admits_some, container=container)
+                report.MergeFrom(self.common)
+                yield report
+
+
+class _Origin(NamedTuple):
+    """The firewall that closes a port, and the place for a rule that opens it, as in `BypassedPorts`."""
+
+    firewall: str
+    place: str
+
+
+@dataclass(frozen=True)
+class _Closed:
+    """The answers to the three questions, for one protocol."""
+
+    by_origin: Mapping[_Origin, PortSet]
+    to_everyone: PortSet
+    when_forwarded: PortSet
 
 
 def denied_ports(iptables: Mapping[str, str], interface: str) -> list[Denial]:
@@ -49,28 +79,49 @@ def denied_ports(iptables: Mapping[str, str], interface: str) -> list[Denial]:
     Raises KernelRefused, ValueError.
     """
     outer = _outer_addresses()
-    others = sorted(set(outer.values()) - {interface})[:_MAX_INTERFACES]
+    other_interfaces = sorted(set(outer.values()) - {interface})[:_MAX_OTHER_INTERFACES]
     firewalls = {version: _Firewalls(iptables, version) for version in sorted({4, *map(version_of, outer)})}
-    shared = partial(BypassedPorts, interface=interface, addresses=ipv4_addresses(interface))
-    found = []
+    addresses = ipv4_addresses(interface)
+    denials: list[Denial] = []
     for protocol, name in ((TCP, "tcp"), (UDP, "udp")):
-        verdicts = {version: one.verdicts(name, interface or "unknown", others) for version, one in firewalls.items()}
-        in_all_versions = reduce(and_, (_union(one.closed) for one in verdicts.values()))
-        # A chain that serves both IP versions gets one report.
-        groups = [(0, in_all_versions, list(verdicts.values()))]
-        groups += ((version, ~in_all_versions, [one]) for version, one in verdicts.items())
-        for version, among, group in groups:
-            for_all = reduce(and_, (one.for_all for one in group))
-            forward = reduce(and_, (one.forward for one in group))
-            for key in sorted({key for one in group for key in one.closed}):
-                if ports := among & reduce(or_, (one.closed.get(key, 0) for one in group)):
-                    common = shared(firewall=key[0], place=key[1], protocol=protocol, only_ip_version=version)
-                    found.append(Denial(common, ports, for_all, forward))
-    return found
+        by_version = {
+            version: one.evaluate(name, interface or "unknown", other_interfaces) for version, one in firewalls.items()
+        }
+        for version, closed in _factor_out_shared_ports(by_version).items():
+            common = BypassedPorts(interface=interface, addresses=addresses, protocol=protocol, only_ip_version=version)
+            denials += _denials(closed, common)
+    return denials
 
 
-def _union(closed: Mapping[tuple[str, str], int]) -> int:
-    return reduce(or_, closed.values(), 0)
+def _factor_out_shared_ports(by_version: Mapping[int, _Closed]) -> dict[int, _Closed]:
+    """Move the ports that every IP version closes to `_EVERY_VERSION`, so that a chain for both gets one report."""
+    shared = intersection(union(closed.by_origin.values()) for closed in by_version.values())
+    result = {_EVERY_VERSION: _merged(by_version.values(), shared)}
+    for version, closed in by_version.items():
+        rest = {origin: ports - shared for origin, ports in closed.by_origin.items()}
+        result[version] = replace(closed, by_origin=rest)
+    return result
+
+
+def _merged(versions: Collection[_Closed], among: PortSet) -> _Closed:
+    """Combine the answers of all IP versions about the ports in `among`."""
+    by_origin: dict[_Origin, PortSet] = {}
+    for closed in versions:
+        for origin, ports in closed.by_origin.items():
+            by_origin[origin] = by_origin.get(origin, NO_PORTS) | (ports & among)
+    return _Closed(
+        by_origin,
+        to_everyone=intersection(closed.to_everyone for closed in versions),
+        when_forwarded=intersection(closed.when_forwarded for closed in versions),
+    )
+
+
+def _denials(closed: _Closed, common: BypassedPorts) -> Iterator[Denial]:
+    for origin in sorted(closed.by_origin):
+        if ports := closed.by_origin[origin]:
+            with_origin = BypassedPorts(firewall=origin.firewall, place=origin.place)
+            with_origin.MergeFrom(common)
+            yield Denial(with_origin, ports, closed.to_everyone, closed.when_forwarded)
 
 
 def _outer_addresses() -> dict[str, str]:
@@ -91,14 +142,6 @@ def ipv4_addresses(interface: str) -> list[str]:
         return [address for address in routes.addresses(index) if ":" not in address][:_MAX_ADDRESSES]
 
 
-class _Verdicts(NamedTuple):
-    """The closed ports of each input chain, and the sets of `Denial`, for one protocol and IP version."""
-
-    closed: dict[tuple[str, str], int]
-    for_all: int
-    forward: int
-
-
 class _Firewalls:
     """The node's firewalls for one IP version."""
 
@@ -107,48 +150,76 @@ class _Firewalls:
         self._version = version
         self._iptables = {program: text for program, text in iptables.items() if program.startswith(f"{family}tables")}
         self._chains = [item["chain"] for item in libnftables.listed("chains") if _is_foreign_chain(item, family)]
+        # The kernel lists each chain and set only once, for all packets.
         self._listed = cache(_listed)
 
-    def verdicts(self, protocol: str, interface: str, others: Sequence[str]) -> _Verdicts:
-        def packet(on: str, **more: str) -> Packet:
-            fields = dict.fromkeys(("l4proto", "protocol", "nexthdr"), protocol) | {"iifname": on, "iif": on}
-            return fields | {"nfproto": f"ipv{self._version}", "state": "new", "status": "none", "oifname": ""} | more
+    def evaluate(self, protocol: str, interface: str, other_interfaces: Sequence[str]) -> _Closed:
+        """Answer the three questions."""
+        packet = self._first_packet(protocol, interface)
+        by_origin = self._closed_at("input", packet)
+        if not any(by_origin.values()):
+            return _Closed({}, NO_PORTS, NO_PORTS)
+        of_any_client = [
+            self._first_packet(protocol, one) | {"client": "any"} for one in (interface, *other_interfaces)
+        ]
+        to_everyone = intersection(union(self._closed_at("input", one).values()) for one in of_any_client)
+        to_a_task = packet | {"status": "dnat", "oifname": f"{UPLINK_PREFIX}0"}
+        when_forwarded = union(self._closed_at("forward", to_a_task).values())
+        return _Closed(by_origin, to_everyone, when_forwarded)
 
-        closed = self._closed("input", packet(interface))
-        if not _union(closed):
-            return _Verdicts({}, 0, 0)
-        for_all = reduce(and_, (_union(self._closed("input", packet(on, client="any"))) for on in (interface, *others)))
-        forward = _union(self._closed("forward", packet(interface, status="dnat", oifname=f"{UPLINK_PREFIX}0")))
-        return _Verdicts(closed, for_all, forward)
+    def _first_packet(self, protocol: str, interface: str) -> dict[str, str]:
+        """Return the first packet of a connection to the node itself."""
+        return {
+            "nfproto": f"ipv{self._version}",
+            "l4proto": protocol,
+            "protocol": protocol,
+            "nexthdr": protocol,
+            "iifname": interface,
+            "iif": interface,
+            "oifname": "",
+            "state": "new",
+            "status": "none",
+        }
 
-    def _closed(self, hook: str, packet: Packet) -> dict[tuple[str, str], int]:
-        """Return the closed ports of each chain at a hook, by the firewall and the place for a rule."""
-        found: dict[tuple[str, str], int] = {}
+    def _closed_at(self, hook: str, packet: Packet) -> dict[_Origin, PortSet]:
+        """Return the ports that each chain at this hook closes for the packet."""
+        return dict(self._closed_by_iptables(hook.upper(), packet)) | dict(self._closed_by_nftables(hook, packet))
+
+    def _closed_by_iptables(self, chain: str, packet: Packet) -> Iterator[tuple[_Origin, PortSet]]:
+        ufw_rules = _UFW_RULES[self._version]
         for program, listing in self._iptables.items():
             chains = iptables_chains(listing, packet)
-            ports = closed_ports(chains, hook.upper(), "drop" if f"-P {hook.upper()} DROP" in listing else "accept")
-            rules = _UFW_RULES if self._version == 4 else "ufw6-user-input"
-            if f"-N {rules}" in listing:
-                by_rule = ports & closed_ports(chains, rules, "accept")
-                found |= {("ufw", _UFW_RULES): by_rule, ("ufw", ""): ports & ~by_rule}
-            else:
-                found["iptables", program] = ports
-        for chain in self._chains:
-            if chain.get("hook") == hook:
-                chains = nftables_chains(partial(self._listed, chain["family"], chain["table"]), packet)
-                key = "nftables", f"{chain['family']} {chain['table']} {chain['name']}"
-                if (chain["table"], chain["name"]) == ("firewalld", "filter_INPUT"):
-                    key = "firewalld", self._zone(chains)
-                found[key] = closed_ports(chains, chain["name"], chain.get("policy", "accept"))
-        return found
+            ports = closed_ports(chains, chain, "drop" if f"-P {chain} DROP" in listing else "accept")
+            if f"-N {ufw_rules}" not in listing:
+                yield _Origin("iptables", program), ports
+                continue
+            # A new `ufw allow` must precede a rule that denies the port. One command serves both IP versions.
+            denied_by_rule = ports & closed_ports(chains, ufw_rules, "accept")
+            yield _Origin("ufw", _UFW_RULES[4]), denied_by_rule
+            yield _Origin("ufw", ""), ports - denied_by_rule
 
-    def _zone(self, chains: Chains) -> str:
-        """Return firewalld's zone for the packet; empty if it is unknown. Version 2 has renamed the chain of zones."""
+    def _closed_by_nftables(self, hook: str, packet: Packet) -> Iterator[tuple[_Origin, PortSet]]:
+        for chain in self._chains:
+            if chain.get("hook") != hook:
+                continue
+            family, table, name = chain["family"], chain["table"], chain["name"]
+            chains = nftables_chains(partial(self._listed, family, table), packet)
+            if (table, name) == ("firewalld", "filter_INPUT"):
+                origin = _Origin("firewalld", self._firewalld_zone(chains))
+            else:
+                origin = _Origin("nftables", f"{family} {table} {name}")
+            yield origin, closed_ports(chains, name, chain.get("policy", "accept"))
+
+    def _firewalld_zone(self, chains: Chains) -> str:
+        """Return the zone to which firewalld sends the packet; empty if it is unknown."""
         existing = {chain["name"] for chain in self._chains if chain["table"] == "firewalld"}
-        names = sorted(existing & {"filter_INPUT_ZONES", "filter_INPUT_POLICIES"})
-        targets = (rule.target for name in names for rule in chains(name) if rule.ports and rule.is_certain)
-        zones = (target.removeprefix("filter_IN_") for target in targets if target.startswith("filter_IN_"))
-        return next((zone for zone in zones if not zone.startswith("policy_")), "")
+        # Version 2 has renamed the chain that selects the zone.
+        for selector in sorted(existing & {"filter_INPUT_ZONES", "filter_INPUT_POLICIES"}):
+            for rule in chains(selector):
+                is_zone = rule.target.startswith("filter_IN_") and not rule.target.startswith("filter_IN_policy_")
+                if is_zone and rule.ports and rule.is_certain:
+                    return rule.target.removeprefix("filter_IN_")
+        return ""
 
 
 def _listed(family: str, table: str, kind: str, name: str) -> Sequence[Json]:

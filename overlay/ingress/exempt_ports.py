@@ -13,8 +13,8 @@ from flota.base.files import small_files
 from flota.base.files.format_versions import Unreadable, message_bytes, parse_message
 from flota.overlay.desired.port_map import Port, PortMap
 from flota.overlay.desired.published_ports import NodePorts, port_of
-from flota.overlay.firewall.closed_ports import ALL_PORTS, span
 from flota.overlay.firewall.denied_ports import Denial
+from flota.overlay.firewall.port_set import ALL_PORTS, NO_PORTS, PortSet, union
 from flota.overlay.ingress.host_ports import HostPorts
 from flota.specs.networks.node_ports import MAX_BYPASSED_RANGES
 from flota.v1.objects_pb2 import BypassedPorts, FirewallExemptions
@@ -76,14 +76,14 @@ def closed_and_bypassed(
     bypassed: list[BypassedPorts] = []
     for denial in denials:
         protocol, _ = port_of(PortConfig(protocol=denial.common.protocol))
-        by_container = {"": 0 if is_enforced else ALL_PORTS}
+        by_container = {"": NO_PORTS if is_enforced else ALL_PORTS}
         for first, length, container in exempt.runs() if is_enforced else ():
             if first[0] == protocol:
-                by_container[container] = by_container.get(container, 0) | span(first[1], first[1] + length - 1)
-        # The sets are disjoint, so their sum is their union.
-        closed += denial.reported(~sum(by_container.values()))
+                span = PortSet.span(first[1], first[1] + length - 1)
+                by_container[container] = by_container.get(container, NO_PORTS) | span
+        closed += denial.reported(ALL_PORTS - union(by_container.values()))
         for container, ports in by_container.items():
-            bypassed += denial.reported(ports & ~denial.forward, container)
+            bypassed += denial.reported(ports - denial.closed_when_forwarded, container)
     return closed[:MAX_BYPASSED_RANGES], bypassed[:MAX_BYPASSED_RANGES]
 
 
