@@ -21,6 +21,7 @@ from flota.overlay.firewall import rules as firewall
 from flota.overlay.firewall.admission import Admission
 from flota.overlay.firewall.docker_precedence import DockerPrecedence
 from flota.overlay.firewall.foreign_firewalls import FirewallExceptions, has_tunnels
+from flota.overlay.firewall.node_table import node_rules
 from flota.overlay.firewall.router import Router
 from flota.overlay.kernel import conntrack, libnftables, nf_tables
 from flota.overlay.kernel.links import loopback_rule, loopback_rule_removal
@@ -126,7 +127,7 @@ class NodeNamespace:
     def _load(self) -> None:
         listening = "" if self._underlay.is_translated else self._underlay.address
         self._tunnelled = frozenset()
-        rules = firewall.node_rules(self._underlay.port, listening) + self._docker.rules()
+        rules = node_rules(self._underlay.port, listening) + self._docker.rules()
         self._load_peers(rules)
 
     def _load_peers(self, rules: str = "") -> None:

@@ -1,18 +1,16 @@
 """The nftables rules of the node and of networks, as text for libnftables.load.
 
-flota's tables are `inet flota` in the node's namespace, `inet flota` in each network's namespace, and `ip flota` in
-each task's namespace (load_balancing/messages.py). Other programs' rules are never touched. The rules here are static:
-only sets and maps change, and desired/published_ports.py fills the maps. Loading the rules again is harmless.
+flota's tables are `inet flota` in the node's namespace (node_table.py), `inet flota` in each network's namespace, and
+`ip flota` in each task's namespace (load_balancing/messages.py). Other programs' rules are never touched. The rules are
+static: only sets and maps change, and desired/published_ports.py fills the maps. Loading the rules again is harmless.
 """
 
 import re
 from collections.abc import Iterable, Mapping, Set
 
-from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6, version_of
+from flota.overlay.addresses import version_of
 from flota.overlay.desired.marks import zone_of
-from flota.overlay.desired.tunnel_keys import PORTS
-from flota.specs.networks.node_ports import BETWEEN_NODES, IMAGE_PORT, LOCAL_MANAGER_HOST, TCP, UDP, VOLUME_PORTS
-from flota.specs.networks.node_reach import PROBE_RANGE, TUNNEL_RANGES
+from flota.specs.networks.node_ports import BETWEEN_NODES, IMAGE_PORT, TCP, UDP, VOLUME_PORTS
 
 # The name prefix of tunnel devices between nodes. It matches UPLINK_PREFIX, so the same firewall exceptions apply.
 WAN_PREFIX = "fl-wg_"
@@ -25,176 +23,11 @@ GATE = "flota-gate"
 # The table of ingress/allow_lists.py.
 ALLOW_LISTS = "flota-allow"
 SEGMENT_SIZES = "table bridge flota-mss"
-# Docker's NAT chains have the priority -100. Of two chains with the same priority, the one that was added last wins.
-_BEFORE_DOCKER = -101
 # The values of `meta priority` for the stages of a connection's first packet (admission.py).
 SELECTED, HELD, ADMITTED = "f107:3", "f107:1", "f107:2"
 PRECEDE_DOCKER = "add element inet flota before_docker { ipv4 : goto to_ports, ipv6 : goto to_ports }\n"
 END_PRECEDING_DOCKER = "flush map inet flota before_docker\n"
 _MAP = re.compile(r"^\t(map \w+|chain ranges) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
-
-
-def node_rules(port: int = 4789, listening: str = "") -> str:
-    """Return the rules for the node's namespace.
-
-    `fl-*` matches the uplinks (addresses.uplink_name). The maps `local` and `local6` hold ports that are published on a
-    single node address. No published port gets flota's own traffic from the addresses in `nodes`. Packets from
-    outside for 127.0.0.0/8 are not translated, so the kernel discards them.
-
-    Published ports are translated with the priority of iptables, so an administrator's later NAT rules come first.
-    Docker's would too. After `PRECEDE_DOCKER`, the chains `ports_*` therefore translate the ports earlier.
-
-    `ports_prerouting` also holds back the packets that admission.py has selected.
-
-    VXLAN (UDP `port`) accepts frames from any sender, so frames for flota's networks are accepted only from `peers`.
-    The network is matched by `identifiers`, at byte 12 of the UDP packet, because other software such as Docker Swarm
-    may use the same port. Tasks must not send to that port: after masquerading, their frames would look like this
-    node's. The exception is a reply to a client that is not a node.
-
-    Networks never reach each other through the node, but a task may use a published port. Packets from 127.0.0.1 or
-    from another network's uplink get the uplink's address, because replies to any other address could not return.
-
-    The tunnels between nodes carry networks, images and volumes, and expose no other port of the node. `listening` is
-    the address on which the node serves images and volumes, or "" for all addresses. Traffic for the tunnels never
-    leaves through another interface, and VXLAN from tunnel addresses never enters through another interface.
-
-    VXLAN is masqueraded into the tunnels. Some clouds assign machine addresses within the tunnels' range. The set
-    `lookalikes` holds such addresses of other nodes. If this node has such an address, it is masqueraded too.
-
-    Every packet passes the filter chains, so their rules are ordered to let the usual packets leave early.
-    """
-    wan = f'"{WAN_PREFIX}*"'
-    family = "ip6" if ":" in listening else "ip"
-    to_servers = (
-        f"iifname {wan} tcp dport {TRANSFER_PORTS} fib daddr type local dnat {family} to {listening}"
-        if listening
-        else ""
-    )
-    from_lookalike = f"oifname {wan} ip saddr {listening} masquerade" if listening and family == "ip" else ""
-    tunnelled = f"udp dport {{ {port}, {PORTS[0]}, {PORTS[1]} }}"
-    return f"""
-table inet flota {{
-    map published {{ type inet_proto . inet_service : ipv4_addr; }}
-    map local {{ type inet_proto . inet_service . ipv4_addr : ipv4_addr . inet_service; }}
-    map local6 {{ type inet_proto . inet_service . ipv6_addr : ipv6_addr . inet_service; }}
-    map published6 {{ type inet_proto . inet_service : ipv6_addr; }}
-    map nodes {{ type ipv4_addr : verdict; }}
-    map nodes6 {{ type ipv6_addr : verdict; }}
-    map before_docker {{ type nf_proto : verdict; }}
-    set identifiers {{ typeof @th,96,24; }}
-    set peers {{ type ipv4_addr; }}
-    set peers6 {{ type ipv6_addr; }}
-    set lookalikes {{ type ipv4_addr; }}
-    chain input {{ type filter hook input priority filter; policy accept; }}
-    chain from_wan {{ }}
-    chain from_flota {{ }}
-    chain to_flota {{ }}
-    chain from_nodes {{ }}
-    chain ranges {{ }}
-    chain to_ports {{ }}
-    chain leaks {{ type filter hook output priority filter; policy accept; }}
-    chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
-    chain output {{ type nat hook output priority -100; policy accept; }}
-    chain ports_prerouting {{ type nat hook prerouting priority {_BEFORE_DOCKER}; policy accept; }}
-    chain ports_output {{ type nat hook output priority {_BEFORE_DOCKER}; policy accept; }}
-    chain forward {{ type filter hook forward priority filter; policy accept; }}
-    chain postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}
-}}
-flush chain inet flota input
-flush chain inet flota from_wan
-flush chain inet flota from_flota
-flush chain inet flota to_flota
-flush chain inet flota from_nodes
-flush chain inet flota to_ports
-flush chain inet flota leaks
-flush chain inet flota prerouting
-flush chain inet flota output
-flush chain inet flota ports_prerouting
-flush chain inet flota ports_output
-flush chain inet flota forward
-flush chain inet flota postrouting
-table inet flota {{
-    chain from_wan {{
-        {tunnelled} accept
-        tcp dport {TRANSFER_PORTS} accept
-        meta l4proto {{ icmp, icmpv6 }} accept
-        ct state established,related accept
-        drop
-    }}
-    chain leaks {{
-        ip daddr {TUNNEL_RANGES[4]} ip daddr != @lookalikes {tunnelled} oifname != {wan} drop
-        ip6 daddr {TUNNEL_RANGES[6]} {tunnelled} oifname != {wan} drop
-    }}
-    chain from_flota {{
-        iifname {wan} goto from_wan
-        udp dport {port} drop
-    }}
-    chain input {{
-        iifname "fl-*" goto from_flota
-        th dport != {port} accept
-        ip saddr {TUNNEL_RANGES[4]} ip saddr != @lookalikes udp dport {port} drop
-        ip saddr @peers accept
-        ip6 saddr {TUNNEL_RANGES[6]} udp dport {port} drop
-        ip6 saddr @peers6 accept
-        udp dport {port} @th,96,24 @identifiers drop
-    }}
-    chain from_nodes {{
-        {ACCEPT_OWN_TRAFFIC}
-        udp dport {port} accept
-    }}
-    chain to_ports {{
-        ip saddr vmap @nodes
-        ip6 saddr vmap @nodes6
-        meta nfproto ipv4 dnat ip to meta l4proto . th dport . ip daddr map @local
-        meta nfproto ipv4 dnat ip to meta l4proto . th dport map @published
-        meta nfproto ipv6 dnat ip6 to meta l4proto . th dport . ip6 daddr map @local6
-        meta nfproto ipv6 dnat ip6 to meta l4proto . th dport map @published6
-        goto ranges
-    }}
-    chain prerouting {{
-        ip daddr 127.0.0.0/8 accept
-        {to_servers}
-        iifname != {wan} fib daddr type local goto to_ports
-    }}
-    chain output {{
-        ip daddr {LOCAL_MANAGER_HOST} accept
-        fib daddr type local goto to_ports
-    }}
-    chain ports_prerouting {{
-        meta priority {SELECTED} meta nfproto ipv4 meta priority set {HELD} dnat ip to ip daddr
-        meta priority {SELECTED} meta nfproto ipv6 meta priority set {HELD} dnat ip6 to ip6 daddr
-        ip daddr 127.0.0.0/8 accept
-        iifname != {wan} fib daddr type local meta nfproto vmap @before_docker
-    }}
-    chain ports_output {{
-        ip daddr {LOCAL_MANAGER_HOST} accept
-        fib daddr type local meta nfproto vmap @before_docker
-    }}
-    chain to_flota {{
-        oifname {wan} drop
-        ct status dnat accept
-        iifname != "fl-*" ct state established,related accept
-        drop
-    }}
-    chain forward {{
-        iifname {wan} oifname {wan} accept
-        iifname {wan} drop
-        oifname "fl-*" goto to_flota
-        meta l4proto != udp accept
-        iifname "fl-*" udp dport {port} ct direction reply ip daddr != @peers accept
-        iifname "fl-*" udp dport {port} ct direction reply ip6 daddr != @peers6 accept
-        iifname "fl-*" udp dport {port} drop
-    }}
-    chain postrouting {{
-        {from_lookalike}
-        oifname {wan} ip saddr != {{ {TUNNEL_RANGES[4]}, {PROBE_RANGE} }} masquerade
-        ip saddr {{ 127.0.0.0/8, {UPLINK_RANGE} }} oifname "fl-*" masquerade
-        ip saddr {UPLINK_RANGE} masquerade
-        ip6 saddr {{ ::1, {UPLINK_RANGE_IPV6} }} oifname "fl-*" masquerade
-        ip6 saddr {UPLINK_RANGE_IPV6} masquerade
-    }}
-}}
-"""
 
 
 def checksum_removal(port: int) -> str:

@@ -12,7 +12,7 @@ from flota.specs.networks.node_ports import BETWEEN_NODES, ENCRYPTED_PORTS, kept
 from flota.v1.objects_pb2 import NodeListener
 from flota.v1.types_pb2 import PortConfig
 
-# The value of each element in the maps `nodes` and `nodes6` (firewall.node_rules).
+# The value of each element in the maps `nodes` and `nodes6` (firewall/node_table.py).
 FROM_NODES = "jump from_nodes"
 
 

@@ -9,7 +9,8 @@ import pytest
 from flota.base import conditions
 from flota.overlay.firewall import foreign_firewalls, nat_hooks, router
 from flota.overlay.firewall.dropping_chains import dropping_chains
-from flota.overlay.firewall.rules import PRECEDE_DOCKER, node_rules
+from flota.overlay.firewall.node_table import node_rules
+from flota.overlay.firewall.rules import PRECEDE_DOCKER
 from flota.overlay.kernel import libnftables
 from flota.specs.networks.node_reach import tunnel_address_of
 from tests.unit.overlay.testbed import (
@@ -205,7 +206,7 @@ async def test_published_ports_are_translated_before_those_of_a_docker_that_star
     node = await testbed.machine()
     node.listen()
     node.ip("address add 198.51.100.1/32 dev lo")
-    for loaded in (node_rules() + PRECEDE_DOCKER, node_rules()):
+    for loaded in (node_rules(4789) + PRECEDE_DOCKER, node_rules(4789)):
         node.nft(loaded)
     node.nft("add element inet flota local { tcp . 8080 . 198.51.100.1 : 198.51.100.1 . 80 }")
     docker = "type nat hook output priority -100; tcp dport 8080 redirect to :1; tcp dport 8081 redirect to :80"
