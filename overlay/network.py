@@ -64,6 +64,7 @@ from flota.specs.networks.listening_ports import (
     UDP,
     exposed_ports,
 )
+from flota.specs.networks.node_ports import VXLAN_PORT
 from flota.specs.networks.node_reach import is_lookalike
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import BypassedPorts, FirewallExemptions, NodeListener, Task
@@ -72,7 +73,6 @@ from flota.v1.types_pb2 import NetworkAttachment
 
 _log = structlog.get_logger("overlay")
 
-VXLAN_PORT = 4789
 # The VXLAN endpoint of a node outside a cluster, which has no peers.
 NO_ENDPOINT = "127.0.0.1"
 # Seconds for which a network without tasks stays on the node.

@@ -14,13 +14,14 @@ from flota.admin.doctor.machine import Machine
 from flota.admin.doctor.result import CheckResult, failure, ok, warning
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.networks.node_addresses import node_address
-from flota.specs.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
-from flota.specs.networks.node_reach import TUNNEL_PORT, is_private
+from flota.specs.networks.node_ports import MANAGER_PORT, VXLAN_PORT
+from flota.specs.networks.node_reach import is_private
+from flota.specs.networks.own_ports import ENCRYPTED, IMAGES, MANAGERS, TUNNELS, VOLUMES, VXLAN, OwnPorts
 
 _AREA = "firewall"
 _IMPACT = "published ports do not answer, tasks cannot reach other networks"
 _OUR_CHAIN = "FLOTA-FORWARD"
-_TUNNELS = "fl-wg_"
+_TUNNEL_DEVICES = "fl-wg_"
 # With more nodes, the advice has a placeholder instead of a command for each.
 _MAX_SOURCES = 4
 _PLACEHOLDER = "NODES_SUBNET"
@@ -86,7 +87,7 @@ def _custom_nftables(machine: Machine) -> Iterator[CheckResult]:
             yield warning(
                 _AREA,
                 f"chain {where} may drop what other nodes send through their tunnels",
-                _nft(f'insert rule {where} iifname "{_TUNNELS}*" accept'),
+                _nft(f'insert rule {where} iifname "{_TUNNEL_DEVICES}*" accept'),
             )
         else:
             yield failure(
@@ -107,12 +108,13 @@ def _ufw(machine: Machine) -> Iterator[CheckResult]:
     if status or f"-N {chain}" not in listing or "-P INPUT ACCEPT" in listing:
         return
     allowed = re.findall(rf"^-A {chain} (.*)-j ACCEPT$", listing, re.MULTILINE)
-    for ports, protocol, needs, sources in _needed(machine):
+    for own, sources in _needed(machine):
+        ports, protocol = own.numbers, own.protocol
         if not all(any(_lets_in(rule, port, protocol) for rule in allowed) for port in ports):
             shown = f"{_span(ports, ':')}/{protocol}"
             rules = [["proto", protocol, "from", source, "to", "any", "port", _span(ports, ":")] for source in sources]
             advice = " && ".join(f"ufw allow {shell_words(*rule)}" for rule in rules or [[shown]])
-            yield warning(_AREA, f"ufw keeps other nodes from {shown}, for {needs}", advice)
+            yield warning(_AREA, f"ufw keeps other nodes from {shown}, for {own.purpose}", advice)
 
 
 def _span(ports: Sequence[int], separator: str) -> str:
@@ -140,7 +142,8 @@ def _firewalld(machine: Machine) -> Iterator[CheckResult]:
         return
     place = f"--zone={zone.strip()}"
     _, rich_rules = machine.run(["firewall-cmd", place, "--list-rich-rules"])
-    for ports, protocol, needs, sources in _needed(machine):
+    for own, sources in _needed(machine):
+        ports, protocol = own.numbers, own.protocol
         shown = f"{_span(ports, '-')}/{protocol}"
         accepting = f'port port="{_span(ports, "-")}" protocol="{protocol}" accept'
         if accepting in rich_rules or not machine.run(["firewall-cmd", place, f"--query-port={shown}"])[0]:
@@ -152,11 +155,11 @@ def _firewalld(machine: Machine) -> Iterator[CheckResult]:
             for opening in rules or [shown]
             for permanent in ([], ["--permanent"])
         )
-        yield warning(_AREA, f"firewalld keeps other nodes from {shown}, for {needs}", advice)
+        yield warning(_AREA, f"firewalld keeps other nodes from {shown}, for {own.purpose}", advice)
 
 
-def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str, Sequence[str]]]:
-    """Yield (ports, protocol, purpose, sources) for the ports that other nodes connect to.
+def _needed(machine: Machine) -> Iterator[tuple[OwnPorts, Sequence[str]]]:
+    """Yield the ports that other nodes connect to, with their sources.
 
     Only the managers' port has no sources: users and joining machines connect to it too, and it authenticates them.
     Non-default ports come from the node's record. Workers do not need the manager port.
@@ -168,12 +171,12 @@ def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str, Sequenc
     listens = str(record.get("listenAddress", "")).rpartition(":")[2]
     is_manager = (machine.state / "raft").exists()
     if not machine.in_swarm or is_manager:
-        yield [int(listens or 2377)], "tcp", "managers", ()
-    yield [IMAGE_PORT], "tcp", "images from other nodes", nodes
-    yield VOLUME_PORTS, "tcp", "volumes from other nodes", nodes
-    yield [int(record.get("dataPathPort", 4789))], "udp", "networks", nodes
-    for port in ENCRYPTED_PORTS:
-        yield [port], "udp", "encrypted networks", nodes
+        yield MANAGERS._replace(numbers=[int(listens or MANAGER_PORT)]), ()
+    yield IMAGES, nodes
+    yield VOLUMES, nodes
+    yield VXLAN._replace(numbers=[int(record.get("dataPathPort", VXLAN_PORT))]), nodes
+    for port in ENCRYPTED.numbers:
+        yield ENCRYPTED._replace(numbers=[port]), nodes
     address = node_address(str(record.get("dataPathAddress", "")))
     managers = (
         node_address(one.get("address", "").rpartition(":")[0].strip("[]")) for one in record.get("managers", ())
@@ -182,9 +185,9 @@ def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str, Sequenc
     # A worker behind NAT needs no open port: it initiates its tunnels.
     if _has_tunnels(machine) and (is_manager or is_private_site or (address and not is_private(address))):
         if is_private_site or (machine.peers and not any(map(is_private, machine.peers))):
-            yield [TUNNEL_PORT], "udp", "tunnels between nodes", nodes
+            yield TUNNELS, nodes
         else:
-            yield [TUNNEL_PORT], "udp", "tunnels between nodes (behind NAT, from the router's address)", [_PLACEHOLDER]
+            yield TUNNELS._replace(purpose=f"{TUNNELS.purpose} (behind NAT, from the router's address)"), [_PLACEHOLDER]
 
 
 def _ip_version(machine: Machine) -> int:
@@ -193,7 +196,7 @@ def _ip_version(machine: Machine) -> int:
 
 
 def _has_tunnels(machine: Machine) -> bool:
-    return _TUNNELS in machine.read("/proc/net/dev")
+    return _TUNNEL_DEVICES in machine.read("/proc/net/dev")
 
 
 def _record(machine: Machine) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from flota.base.processes import blocking_programs
 from flota.base.processes.port_holders import holder
 from flota.specs.limits import CGROUP_REMEDY
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.networks.own_ports import OWN_PORTS, VXLAN
 from flota.specs.syntax.units import format_size
 
 GIB = 1 << 30
@@ -35,17 +36,6 @@ _CONTROLLERS = ("cpu", "memory", "pids")
 # Return value of adjtimex(2) for a clock that is not synchronized.
 _TIME_ERROR = 5
 _SLOW_SYNC_SECONDS = 0.020
-_MESH = 4789
-# flota's ports, and what to do when another program uses them.
-_PORTS = (
-    (2377, "tcp", "choose another: flota swarm init --listen-addr 0.0.0.0:2378 (Docker's swarm mode has the same one)"),
-    (9323, "tcp", "choose another: flota daemon --manager-metrics 127.0.0.1:9325 ('' = none)"),
-    (9324, "tcp", "choose another: flota daemon --worker-metrics 127.0.0.1:9326 ('' = none)"),
-    (_MESH, "udp", "choose another: flota swarm init --data-path-port 4790"),
-    (51820, "udp", "encrypted networks need it: give the other WireGuard another ListenPort"),
-    (51821, "udp", "encrypted networks need it: give the other WireGuard another ListenPort"),
-    (51822, "udp", "the tunnels between nodes need it: give the other WireGuard another ListenPort"),
-)
 
 
 @dataclass
@@ -301,21 +291,21 @@ def ports(machine: Machine) -> Iterator[CheckResult]:
     """Whether flota's ports are free; checked only while no node runs here."""
     if machine.in_swarm:
         return
+    listening = {"tcp": _listening(machine, "tcp", "0A"), "udp": _listening(machine, "udp", "07")}
     fine = True
-    for port, protocol, advice in _PORTS:
-        if port not in _listening(machine, protocol, "0A" if protocol == "tcp" else "07"):
-            continue
-        by = holder(port, protocol, machine.root / "proc")
-        if port == _MESH and not by:
-            # VXLAN in the kernel: several programs can share its port.
-            continue
-        if by and "\0-m\0flota.worker\0" in machine.read(f"/proc/{by.split()[-1]}/cmdline"):
-            # The worker listens on the metrics port even when the node is not in a swarm.
-            continue
-        fine = False
-        yield warning("ports", f"{port}/{protocol} taken by {by or 'another program'}", advice)
+    for own in OWN_PORTS:
+        for port in sorted(listening[own.protocol].intersection(own.numbers)):
+            by = holder(port, own.protocol, machine.root / "proc")
+            if own is VXLAN and not by:
+                # VXLAN in the kernel: several programs can share its port.
+                continue
+            if by and "\0-m\0flota.worker\0" in machine.read(f"/proc/{by.split()[-1]}/cmdline"):
+                # The worker listens on the metrics port even when the node is not in a swarm.
+                continue
+            fine = False
+            yield warning("ports", f"{port}/{own.protocol} taken by {by or 'another program'}", own.if_taken)
     if fine:
-        yield ok("ports", f"{', '.join(f'{port}/{protocol}' for port, protocol, _ in _PORTS)} are free")
+        yield ok("ports", "the ports that flota uses are free")
 
 
 def _listening(machine: Machine, protocol: str, state: str) -> set[int]:

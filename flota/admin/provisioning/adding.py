@@ -194,7 +194,7 @@ async def check(
             if session is None and not wanted.advertise_address:
                 found += checks.version_obstacles(facts, earlier)
             found += await _choose_package(candidate, packages)
-            for text in checks.warnings(facts, managers) if not found else ():
+            for text in checks.warnings(facts, candidate.is_manager, managers) if not found else ():
                 candidate.machine.warn(text)
         elif not found and (given := wanted.files.get(facts.architecture)) and given.package.sha256 not in facts.kept:
             candidate.machine.warn(

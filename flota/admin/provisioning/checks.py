@@ -11,6 +11,8 @@ from flota.admin.provisioning.addresses import shared_versions
 from flota.admin.provisioning.facts import Facts, host_and_port
 from flota.specs.limits import CGROUP_REMEDY
 from flota.specs.networks.node_addresses import node_address
+from flota.specs.networks.node_ports import MANAGER_PORT
+from flota.specs.networks.own_ports import OWN_PORTS, WORKER_METRICS
 from flota.specs.syntax.units import format_size
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
@@ -20,16 +22,6 @@ _TRIED_SYSTEMS = ("debian 12", "debian 13")
 _MIN_FREE_BYTES = 1 << 30
 # Seconds.
 _MAX_CLOCK_OFFSET, _NOTABLE_CLOCK_OFFSET = 60.0, 2.0
-MANAGER_PORT = 2377
-_OTHER_PORTS = {
-    ("tcp", 7946): "other nodes cannot fetch its images",
-    ("udp", 4789): "unless that is the kernel's VXLAN, its tasks cannot reach those of other nodes",
-    ("udp", 51820): "encrypted networks need it",
-    ("udp", 51821): "encrypted networks need it",
-    ("udp", 51822): "the tunnels between nodes need it",
-    ("tcp", 80): "routes need it",
-    ("tcp", 443): "routes need it",
-}
 
 
 def membership_obstacles(facts: Facts, nodes: Sequence[Node]) -> Iterator[str]:
@@ -124,7 +116,7 @@ def version_obstacles(facts: Facts, others: Sequence[tuple[str, Facts]]) -> Iter
             return
 
 
-def warnings(facts: Facts, managers: Sequence[str]) -> Iterator[str]:
+def warnings(facts: Facts, is_manager: bool, managers: Sequence[str]) -> Iterator[str]:
     """Yield the problems of a joining machine that do not prevent the join."""
     if facts.variant or facts.system not in _TRIED_SYSTEMS:
         name = facts.variant or facts.system_name or "its system"
@@ -133,11 +125,19 @@ def warnings(facts: Facts, managers: Sequence[str]) -> Iterator[str]:
         yield f"memory limits are ignored without the cgroup controller for memory: {CGROUP_REMEDY}"
     if _NOTABLE_CLOCK_OFFSET < abs(facts.clock_offset) <= _MAX_CLOCK_OFFSET:
         yield f"{_clock(facts)} (timedatectl set-ntp true)"
-    for (protocol, port), effect in _OTHER_PORTS.items():
-        if (protocol, port) in facts.listening:
-            yield f"{protocol.upper()} port {port} is taken: {effect}"
+    yield from _taken_ports(facts, is_manager)
     if missed := _unreached(facts, managers):
         yield f"it cannot connect to the manager at {', '.join(missed)}"
+
+
+def _taken_ports(facts: Facts, is_manager: bool) -> Iterator[str]:
+    for own in OWN_PORTS:
+        # A running daemon's worker has its metrics port even outside a swarm.
+        if (own.is_for_managers and not is_manager) or (own is WORKER_METRICS and facts.state):
+            continue
+        for port in own.numbers:
+            if (own.protocol, port) in facts.listening:
+                yield f"{own.protocol.upper()} port {port} is taken: {own.if_taken}"
 
 
 def name_obstacles(facts: Facts, others: Sequence[tuple[str, Facts]], nodes: Sequence[Node]) -> Iterator[str]:

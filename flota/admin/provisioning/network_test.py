@@ -15,7 +15,6 @@ from flota.admin.doctor.node_tunnels import cut_off
 from flota.admin.doctor.result import CheckResult, failure
 from flota.admin.provisioning import firewall_rules
 from flota.admin.provisioning.addresses import own_addresses
-from flota.admin.provisioning.checks import MANAGER_PORT
 from flota.admin.provisioning.facts import Facts, host_and_port
 from flota.admin.provisioning.firewall_rules import Host, Opening
 from flota.admin.provisioning.ssh import Machine, MachineFailed, connected
@@ -25,7 +24,7 @@ from flota.client.reconnect import until_answered
 from flota.client.session import Session
 from flota.client.text.lines import multiline
 from flota.specs.networks.node_addresses import node_address
-from flota.specs.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
+from flota.specs.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, MANAGER_PORT, VOLUME_PORTS, VXLAN_PORT
 from flota.specs.networks.node_reach import (
     data_path_of,
     has_tunnels,
@@ -44,7 +43,6 @@ from flota.v1.types_pb2 import NodeTunnels
 
 # A node that has just joined may be busy, and its tunnels may need a moment.
 _ATTEMPTS, _PAUSE = 2, 2.0
-_DEFAULT_VXLAN_PORT = 4789
 _MAX_LOGINS = 10
 
 
@@ -66,7 +64,7 @@ def _host_of(node: Node) -> Host:
 
 
 def _vxlan_port_of(cluster: Cluster) -> int:
-    return cluster.data_path_port or _DEFAULT_VXLAN_PORT
+    return cluster.data_path_port or VXLAN_PORT
 
 
 def _encrypt_directly(*ends: Node) -> bool:

@@ -18,7 +18,7 @@ import click
 
 from flota.admin.machine import installation
 from flota.admin.packaging.own_files import load_before_deletion
-from flota.admin.provisioning import adding, checks, removing
+from flota.admin.provisioning import adding, removing
 from flota.admin.provisioning.addresses import check_advertised
 from flota.admin.provisioning.facts import Facts, gather_facts
 from flota.admin.provisioning.packages import Packages
@@ -28,6 +28,7 @@ from flota.base.files.socket_files import GROUP
 from flota.client.connection.daemon_advice import own_program
 from flota.client.connection.target_selection import DEFAULT_HOST, choose
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.networks.node_ports import MANAGER_PORT
 from flota.terminal.failures import CommandFailed, fail_with
 from flota.terminal.output.screen import echo
 from flota.terminal.session import warn
@@ -90,7 +91,7 @@ def _init_changes(file: PackageFile | None, user: str) -> Iterator[str]:
     if user:
         # With sudo, `node add` would have root's SSH keys instead of the user's.
         yield f"add {user} to the group {GROUP}, which may use flota without sudo, and so has the power of root"
-    yield f"create a swarm in /var/lib/flota, which other nodes can join at port {checks.MANAGER_PORT}"
+    yield f"create a swarm in /var/lib/flota, which other nodes can join at port {MANAGER_PORT}"
     yield "add network devices and nftables tables, and forward containers' packets"
 
 

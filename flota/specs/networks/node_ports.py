@@ -13,6 +13,8 @@ METRICS_PORTS = (9323, 9324)
 IMAGE_PORT = 7946
 # TCP. Concurrent transfers, as in a drain, use several ports.
 VOLUME_PORTS = range(7954, 7962)
+# UDP. A swarm can choose another port when it is created.
+VXLAN_PORT = 4789
 # UDP, for encrypted networks: one for each of a node's two keys.
 ENCRYPTED_PORTS = (51820, 51821)
 # For host-mode ports that specify no number. The routing mesh uses lower ports.
