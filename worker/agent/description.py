@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 import os
 import platform
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
 
@@ -15,9 +15,9 @@ from flota.base.processes.memory_budgets import total_memory
 from flota.rpc.auth import x509_facts
 from flota.rpc.auth.identity import Identity
 from flota.v1.images_pb2 import HeldImages
-from flota.v1.objects_pb2 import EngineDescription, NodeDescription, NodeReach, NodeUsage, TlsInfo
+from flota.v1.objects_pb2 import EngineDescription, NodeDescription, NodeUsage, TlsInfo
 from flota.v1.process_pb2 import WorkerConfig
-from flota.v1.types_pb2 import GenericResource, NodePressure, Platform, RemovedVolume, Resources, TunnelKey, Volume
+from flota.v1.types_pb2 import GenericResource, Platform, Resources
 from flota.worker.agent.node_pressure import Gauge
 
 _VERSION = release()
@@ -90,26 +90,9 @@ class Description:
 
 
 def describe(
-    config: WorkerConfig,
-    identity: Identity | None,
-    volumes: Iterable[Volume] = (),
-    tunnel_keys: Iterable[TunnelKey] = (),
-    wireguard: str = "",
-    pressures: Iterable[NodePressure.ValueType] = (),
-    shutting_down: bool = False,
-    proxy_error: str = "",
-    subnets: Iterable[str] = (),
-    devices: Iterable[GenericResource] = (),
-    silent_ports: Mapping[str, int] | None = None,
-    network_devices: Iterable[str] = (),
-    proxy_faults: Mapping[str, str] | None = None,
-    address_ranges: Iterable[str] = (),
-    reach: NodeReach | None = None,
-    bridge_subnets: Iterable[str] = (),
-    closed_published_ports: Mapping[str, int] | None = None,
-    removed_volumes: Iterable[RemovedVolume] = (),
+    config: WorkerConfig, identity: Identity | None = None, devices: Iterable[GenericResource] = ()
 ) -> NodeDescription:
-    """Build the node's current description. Raises ValueError for an invalid generic resource.
+    """Describe the machine, without the state of its components. Raises ValueError for an invalid generic resource.
 
     `devices` are auto-detected resources. A configured resource overrides detected ones of the same kind.
     """
@@ -131,21 +114,6 @@ def describe(
         hardware_id=hardware_id(_PRODUCT_UUID),
         moved_at=config.moved_at,
         confirmed_at=config.confirmed_at,
-        volumes=volumes,
-        removed_volumes=removed_volumes,
-        tunnel_keys=tunnel_keys,
-        wireguard=wireguard,
-        pressures=pressures,
-        shutting_down=shutting_down,
-        door_trouble=proxy_error,
-        subnets=subnets,
-        silent_ports=silent_ports,
-        closed_published_ports=closed_published_ports,
-        door_faults=proxy_faults,
-        reach=reach,
-        network_devices=network_devices,
-        address_ranges=address_ranges,
-        bridge_subnets=bridge_subnets,
         conditions=conditions.listed(),
     )
 

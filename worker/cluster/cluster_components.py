@@ -238,42 +238,39 @@ class ClusterComponents:
             yield TaskLog(place, service_id, path, ended=False, parser=partial(AccessParser, backends))
 
     def _describe(self) -> NodeDescription:
-        encryption = self._network.encryption
-        disks = self._disk_facts.current
-        description = describe(
-            self._config,
-            self.identity,
-            disks.volumes,
-            encryption.public_keys,
-            encryption.implementation,
-            self._gauge.pressures,
-            self._shutting_down(),
-            self._reverse_proxy.problem,
-            self._addresses.subnets,
-            disks.devices,
-            self._network.listeners.closed_routed,
-            _network_devices(),
-            proxy_faults=self._reverse_proxy.faults,
-            address_ranges=self._addresses.ranges,
-            reach=self._reach(),
-            bridge_subnets=self._bridges.held(),
-            closed_published_ports=self._network.listeners.closed_published,
+        network, disks = self._network, self._disk_facts.current
+        description = describe(self._config, self.identity, disks.devices)
+        closed, bypassed = network.denied_ports
+        of_components = NodeDescription(
+            volumes=disks.volumes,
             removed_volumes=disks.removed_volumes,
+            handed_back=disks.handed_back,
+            reboot_required=disks.reboot_required,
+            installs_packages=disks.installs_packages,
+            ip_forward_off=disks.ip_forward_off,
+            pressures=self._gauge.pressures,
+            shutting_down=self._shutting_down(),
+            system_reserve_bytes=system_reserve(description.resources.memory_bytes, is_manager=self.is_manager),
+            door_trouble=self._reverse_proxy.problem,
+            door_faults=self._reverse_proxy.faults,
+            proxy_ports=self._reverse_proxy.served_ports,
+            subnets=self._addresses.subnets,
+            address_ranges=self._addresses.ranges,
+            bridge_subnets=self._bridges.held(),
+            network_devices=_network_devices(),
+            reach=self._reach(),
+            tunnel_keys=network.encryption.public_keys,
+            wireguard=network.encryption.implementation,
+            enforces_policy=network.enforces_policy,
+            silent_ports=network.listeners.closed_routed,
+            closed_published_ports=network.listeners.closed_published,
+            listeners=network.node_listeners(),
+            closed_ports=closed,
+            bypassed_ports=bypassed,
+            # Without it, a leader of 0.11.0 below feature level 13 would exempt all published ports again.
+            has_firewall_exemptions=True,
         )
-        description.listeners.extend(self._network.node_listeners())
-        closed, bypassed = self._network.denied_ports
-        description.closed_ports.extend(closed)
-        description.bypassed_ports.extend(bypassed)
-        # Without it, a leader of 0.11.0 below feature level 13 would exempt all published ports again.
-        description.has_firewall_exemptions = True
-        description.proxy_ports.extend(self._reverse_proxy.served_ports)
-        description.enforces_policy = self._network.enforces_policy
-        description.reboot_required, description.installs_packages = disks.reboot_required, disks.installs_packages
-        description.ip_forward_off = disks.ip_forward_off
-        description.handed_back.extend(disks.handed_back)
-        description.system_reserve_bytes = system_reserve(
-            description.resources.memory_bytes, is_manager=self.is_manager
-        )
+        description.MergeFrom(of_components)
         self._saved_conditions.save(description)
         return description
 

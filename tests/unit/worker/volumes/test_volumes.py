@@ -20,10 +20,9 @@ from flota.v1.local_pb2 import (
     PruneVolumesRequest,
     RemoveVolumeRequest,
 )
-from flota.v1.objects_pb2 import Task
-from flota.v1.process_pb2 import WorkerConfig
+from flota.v1.objects_pb2 import NodeDescription, Task
 from flota.v1.types_pb2 import Driver, Mount, Volume
-from flota.worker.agent.description import Description, describe
+from flota.worker.agent.description import Description
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.execution import processes
 from flota.worker.volumes import driver_mounts
@@ -149,9 +148,7 @@ async def test_prune_removes_only_unused_volumes_that_match(calls: VolumeCalls, 
 
 
 async def test_the_node_description_follows_created_and_removed_volumes(calls: VolumeCalls) -> None:
-    told = Description(
-        lambda: describe(WorkerConfig(hostname="one"), None, [Volume(name=one.name) for one in calls.volumes.all()])
-    )
+    told = Description(lambda: NodeDescription(volumes=[Volume(name=one.name) for one in calls.volumes.all()]))
     calls.volumes.changed = told.refresh_soon
     for count in (1, 2):
         before = told.current
