@@ -89,7 +89,7 @@ LAYERS = {
         volumes.transfer.system volumes.transfer.tree volumes.transfer.attributes volumes.unreadable_files
         volumes.failure_marks volumes.write_errors volumes.store volumes.leases volumes.saved
         runtime volumes tasks disk restore_tests building calls standalone
-        host cluster process __main__
+        host cluster local_api process __main__
     """.split(),  # noqa: SIM905
 }
 

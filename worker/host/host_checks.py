@@ -15,8 +15,8 @@ from flota.base.background import to_the_end
 from flota.base.conditions import Code
 from flota.worker.host import kernel_settings
 from flota.worker.runtime.cgroups.helper_groups import HelperGroups
+from flota.worker.runtime.host_repairs import HostRepairs
 from flota.worker.runtime.machine import RuntimeUnavailable, is_system_service
-from flota.worker.runtime.runtime import Runtime
 
 _log = structlog.get_logger("host")
 _INTERVAL = 10.0
@@ -25,13 +25,13 @@ _INTERVAL = 10.0
 class HostChecks:
     """One instance per worker, in a swarm or not."""
 
-    def __init__(self, runtime: Runtime, helpers: HelperGroups) -> None:
+    def __init__(self, repairs: HostRepairs, helpers: HelperGroups) -> None:
         # A check that cannot repair a problem returns a description of it, or raises an error.
         self._checks: dict[str, Callable[[], Awaitable[str | None]]] = {
-            "the setup of control groups": runtime.repair_cgroups,
+            "the setup of control groups": repairs.repair_cgroups,
             "limiting the memory of helper programs": partial(asyncio.to_thread, helpers.repair),
-            "the container runtime": runtime.refresh_programs,
-            "AppArmor": runtime.check_confinement,
+            "the container runtime": repairs.refresh_programs,
+            "AppArmor": repairs.check_confinement,
         }
         if is_system_service():
             self._checks["raising kernel limits"] = partial(asyncio.to_thread, kernel_settings.raise_sysctls)

@@ -10,6 +10,7 @@ monitor it.
 import asyncio
 import copy
 import os
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -62,10 +63,9 @@ _CREATE_LIMIT = 60.0
 
 @dataclass
 class Maker:
-    """Creates containers on this machine. `conmon` is a path; `threads` are for blocking work."""
+    """Creates containers on this machine. `machine` returns its present features; `threads` are for blocking work."""
 
-    machine: Machine
-    conmon: str
+    machine: Callable[[], Machine]
     program: Program
     cgroups: Cgroups
     mounter: mounts.Mounter
@@ -129,7 +129,7 @@ class Maker:
         )
         place = partial(self._place, container)
         try:
-            record = await monitor.launch(order, self.conmon, self.program, place, limit=_CREATE_LIMIT)
+            record = await monitor.launch(order, self.machine().conmon, self.program, place, limit=_CREATE_LIMIT)
         except BadProgram as error:
             raise (fault or error).with_traceback(None) from None
         record.write(paths.bundle)
@@ -153,11 +153,11 @@ class Maker:
             mount_points.make_parents(paths.rootfs, mount_points.targets_of(placed))
         found = devices.find(spec.devices) if not spec.privileged else devices.everything()
         own = users.path if users is not None else None
-        config = bundle.configuration(container, account, placed, paths.rootfs, self.machine, found, own)
+        config = bundle.configuration(container, account, placed, paths.rootfs, self.machine(), found, own)
         _locate_dotted_program(config["process"], container, paths)
         if container.options is not None:
             host_options.add(config, container.options)
-            if "io" in self.machine.missing_controllers:
+            if "io" in self.machine().missing_controllers:
                 config["linux"]["resources"].pop("blockIO", None)
         if given := container.task.assigned_generic:
             catalogue = self.described_devices.read()

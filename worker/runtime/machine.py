@@ -52,6 +52,8 @@ class Machine:
     # Without CAP_SYS_RESOURCE, this process may be unable to set an oom_score_adj below its own.
     lowest_oom_score: int = 0
     missing_controllers: frozenset[str] = frozenset()
+    # Path of the containers' monitor.
+    conmon: str = ""
 
     @property
     def ability(self) -> limits.Ability:

@@ -9,6 +9,7 @@ A container outlives the worker that created it: `stop` leaves them running, and
 authoritative (RUN/tasks/ID, STATE/tasks/ID, see rootfs.py); the state in memory is derived from them.
 
 Commands in containers are in commands.py, access to their files in roots.py, and their directories in directories.py.
+The files that outlast them are in kept_files.py, and the repairs of the host in host_repairs.py.
 The runtime never decides when a container starts or stops, and knows nothing about images, networks and health checks.
 """
 
@@ -16,7 +17,6 @@ import asyncio
 import os
 import re
 import resource
-import shutil
 import signal
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
@@ -32,8 +32,6 @@ from flota.base.files.path_checks import exists
 from flota.base.notifier import Notifier
 from flota.base.threads import Threads
 from flota.base.timer_alignment import aligned
-from flota.specs.limits import CGROUP_REMEDY
-from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
@@ -66,26 +64,22 @@ from flota.worker.runtime.execution.monitor import Monitored, Record, boot_id
 from flota.worker.runtime.execution.oci import Program
 from flota.worker.runtime.execution.processes import Completed
 from flota.worker.runtime.execution.watchdogs import Watchdogs
-from flota.worker.runtime.filesystem import mounts, rootfs, stale_sockets
+from flota.worker.runtime.filesystem import mounts, rootfs
 from flota.worker.runtime.filesystem.directories import Directories, unmount_and_delete
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 from flota.worker.runtime.filesystem.roots import Roots
+from flota.worker.runtime.host_repairs import HostRepairs, inspect_host
 from flota.worker.runtime.known_containers import KnownContainers
-from flota.worker.runtime.machine import RuntimeUnavailable
 from flota.worker.runtime.security import apparmor, user_namespace
 from flota.worker.runtime.security.capabilities import effective
 from flota.worker.runtime.security.seccomp_cache import Filters
 from flota.worker.runtime.security.user_namespace import UserNamespace
-from flota.worker.runtime.storage import image_volumes, left_files, project_mounts, written_copies
+from flota.worker.runtime.storage.kept_files import KeptFiles
 from flota.worker.runtime.workspace import Workspace
-from flota.worker.volumes import saved
-from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.store import Volumes
 
 _log = structlog.get_logger("runtime")
 
-_INIT = "catatonit"
-_DAEMON_SOCKETS = ("docker.sock", "flota.sock")
 _END_LIMIT = 10.0
 _LEAVE_LIMIT = 5.0
 _LEAVE_PAUSE = 0.005
@@ -130,21 +124,62 @@ class Runtime:
         self.take_memory_sample: Callable[[], dict[str, int] | None] = lambda: None
         self.described_devices = cdi.Reader()
         self.volumes = Volumes(state_directory.absolute() / "volumes")
+        self.kept_files = KeptFiles(self._directories, self.volumes, self._in_thread)
 
     async def start(self) -> None:
         """Check and prepare the machine. Raises RuntimeUnavailable."""
-        conmon = _find_conmon()
-        found = machine.inspect(self._cgroup_parent, shutil.which(_INIT) or "")
-        self._profile = apparmor.DefaultProfile(enabled=found.apparmor)
-        await self._profile.ensure()
-        self._machine = replace(found, apparmor_profile=self._profile.was_loaded)
-        self._cgroups = Cgroups(self._machine)
-        self.memory = MemoryGroups(self._machine, self._cgroups.locate, self._run / "memory-limit")
+        found = inspect_host(self._cgroup_parent)
+        profile = apparmor.DefaultProfile(enabled=found.apparmor)
+        await profile.ensure()
+        found = replace(found, apparmor_profile=profile.was_loaded)
+        self._cgroups = Cgroups(found)
+        self.memory = MemoryGroups(found, self._cgroups.locate, self._run / "memory-limit")
         self._freezer = Freezer(self._program, self._cgroups)
         await self._program.find()
         # Each container takes two descriptors, for which the default limit is often too low.
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        await self._prepare_files()
+        self._mounter = mounts.Mounter(self._layers)
+        # Some calls wait for a disk, and removals use CPU time.
+        self._threads = Threads("runtime", 4 + (os.cpu_count() or 1))
+        # The kernel has one lock for changes of control groups: more threads would only wait for it.
+        self._cgroup_thread = Threads("cgroups")
+        await self._in_thread(self._cgroups.prepare)
+        self.watchdogs = Watchdogs(
+            self._directories.bundles,
+            self._cgroups,
+            self._cgroup_thread,
+            lambda id: self._containers.require(id).pidfd(),
+        )
+        found = machine.with_swap_known(found)
+        shared = self._containers, self._directories, self._program
+        self.host = HostRepairs(*shared, profile, self._cgroups, self._cgroup_thread, self._threads, found)
+        self._gauges = Gauges(found, self._cgroups.locate)
+        filters = Filters(self._program.state_root)
+        self._maker = Maker(
+            lambda: self.host.machine,
+            self._program,
+            self._cgroups,
+            self._mounter,
+            self.volumes,
+            self._threads,
+            self._cgroup_thread,
+            filters,
+            self.described_devices,
+            self._run / "docker.sock",
+            self._users,
+        )
+        self.commands = Commands(*shared, self._freezer, self._threads, found, profile)
+        self.roots = Roots(*shared, self._mounter, self.volumes, self._threads, self._inspected)
+        self._moves_are_free = await self._in_thread(cgroup_tuning.free)
+        await self._in_thread(rootfs.make_skeleton, self._directories.skeleton)
+        await self._in_thread(unmount_and_delete, self._inspected)
+        await self._rotation.start()
+        await self.shipper.start()
+        self._compiling = asyncio.create_task(self._compile(filters))
+
+    async def _prepare_files(self) -> None:
         for directory in (
             self._directories.bundles,
             self._directories.states,
@@ -163,54 +198,10 @@ class Runtime:
             # The containers' root must be able to traverse this directory to mount what is below, but not to list it.
             os.chown(self._directories.bundles, -1, self._users.ids.first_group)
             self._directories.bundles.chmod(0o710)
-        self._mounter = mounts.Mounter(self._layers)
-        # Some calls wait for a disk, and removals use CPU time.
-        self._threads = Threads("runtime", 4 + (os.cpu_count() or 1))
-        # The kernel has one lock for changes of control groups: more threads would only wait for it.
-        self._cgroup_thread = Threads("cgroups")
-        await self._in_thread(self._cgroups.prepare)
-        self.watchdogs = Watchdogs(
-            self._directories.bundles,
-            self._cgroups,
-            self._cgroup_thread,
-            lambda id: self._containers.require(id).pidfd(),
-        )
-        self._machine = machine.with_swap_known(self._machine)
-        self._gauges = Gauges(self._machine, self._cgroups.locate)
-        filters = Filters(self._program.state_root)
-        self._maker = Maker(
-            self._machine,
-            conmon,
-            self._program,
-            self._cgroups,
-            self._mounter,
-            self.volumes,
-            self._threads,
-            self._cgroup_thread,
-            filters,
-            self.described_devices,
-            self._run / "docker.sock",
-            self._users,
-        )
-        shared = self._containers, self._directories, self._program
-        self.commands = Commands(*shared, self._freezer, self._threads, self._machine, self._profile)
-        self.roots = Roots(*shared, self._mounter, self.volumes, self._threads, self._inspected)
-        self._moves_are_free = await self._in_thread(cgroup_tuning.free)
-        await self._in_thread(rootfs.make_skeleton, self._directories.skeleton)
-        await self._in_thread(unmount_and_delete, self._inspected)
-        await self._rotation.start()
-        await self.shipper.start()
-        self._compiling = asyncio.create_task(self._compile(filters))
 
     async def _compile(self, filters: Filters) -> None:
-        if self._program.name == "crun" and self._machine.seccomp:
-            await self._mounter.call(filters.compile_default, effective((), (), self._machine.capabilities))
-
-    async def repair_cgroups(self) -> str:
-        """Restore the parent groups and their controllers, and describe what is still missing. Raises OSError."""
-        await self._cgroup_thread.call(self._cgroups.prepare)
-        missing = ", ".join(self._cgroups.missing_controllers())
-        return missing and f"containers cannot be limited without these cgroup controllers: {missing}; {CGROUP_REMEDY}"
+        if self._program.name == "crun" and self.host.machine.seccomp:
+            await self._mounter.call(filters.compile_default, effective((), (), self.host.machine.capabilities))
 
     async def maintain_shares(self, running: Callable[[], Sequence[Task]]) -> None:
         """Keep setting each stack's cgroup weight and memory protection from its running tasks' reservations."""
@@ -226,36 +217,6 @@ class Runtime:
     def _note_change(self) -> None:
         self._recent_until = asyncio.get_running_loop().time() + _RECENT
         self._changes.notify()
-
-    async def refresh_programs(self) -> None:
-        """Detect the installed runtime programs and the online CPUs again. Raises RuntimeUnavailable, OSError."""
-        self._maker.machine = self._machine = machine.refreshed(self._machine, shutil.which(_INIT) or "")
-        await self._program.refresh()
-        self._maker.conmon = _find_conmon()
-
-    async def check_confinement(self) -> str:
-        """Reload the AppArmor profile if it is missing. Return a description of any remaining problem, or ""."""
-        await self._ensure_profile()
-        # `flota doctor` reports a machine that has never had the profile.
-        if not self._profile.was_loaded:
-            return ""
-        if self._profile.failure:
-            return f"the profile {apparmor.NAME} was unloaded, so no container starts: {self._profile.failure}"
-        pids = {id: one.record.pid for id, one in self._containers.items() if not one.has_ended}
-
-        def is_unconfined(id: str) -> bool:
-            return self._program.started(id) and apparmor.has_lost_profile(pids[id], self._directories.paths(id).config)
-
-        lost = await self._in_thread(lambda: ", ".join(id[:12] for id in sorted(pids) if is_unconfined(id)))
-        return lost and (
-            "a profile was unloaded, so these containers are unconfined until they are restarted "
-            f"(flota service update --force): {lost}"
-        )
-
-    async def _ensure_profile(self) -> None:
-        await self._profile.ensure()
-        if self._profile.was_loaded and not self._machine.apparmor_profile:
-            self._maker.machine = self._machine = replace(self._machine, apparmor_profile=True)
 
     async def stop(self) -> None:
         """Stop watching the containers. They and their monitors keep running."""
@@ -291,50 +252,6 @@ class Runtime:
     def log_file(self, container_id: str) -> Path:
         """The container's log, written by conmon."""
         return self._directories.paths(container_id).log
-
-    def has_left_files(self, container_id: str, number: int, target: str) -> bool:
-        """Whether the container has left files in its anonymous volume with this index. Blocks. Raises OSError."""
-        return left_files.has_left_files(self._directories.paths(container_id), number, target)
-
-    def has_written(self, container_id: str, number: int) -> bool:
-        """Whether the container has changed files in its image mount with this index. Blocks."""
-        return project_mounts.has_writes(self._directories.paths(container_id), number)
-
-    async def save_writes(self, task: Task, number: int) -> None:
-        """Save an ended task's writes to its image mount with this index. Raises ContainerError, OSError."""
-        await written_copies.save(task, number, self._directories.paths(task.id), self.volumes)
-
-    def holds_files(self, directory: str) -> bool:
-        """Whether a directory of `ContainerStatus.kept_volumes` holds files. Blocks. Raises OSError, BadContainer."""
-        return image_volumes.holds_files(self._kept_data(directory))
-
-    def kept_volumes(self, task: Task) -> dict[str, str]:
-        """The `ContainerStatus.kept_volumes` of a container from an earlier release. Blocks. Raises OSError."""
-        return image_volumes.of_running(task, self._directories.paths(task.id))
-
-    async def fill_volume(self, volume: str, directory: str) -> None:
-        """Copy one directory of `ContainerStatus.kept_volumes` into another, a named volume. Raises ContainerError."""
-        source, target, name = self._kept_data(directory), self._kept_data(volume), volume.removeprefix(NAMED)
-        try:
-            async with self.volumes.lock(name):
-                if await self._in_thread(image_volumes.would_hide, source, target):
-                    raise BadContainer(f"volume {name} has files, which would hide those of the image's VOLUME")
-                await copy_up(source, target)
-        except OSError as error:
-            raise ContainerError(f"volume {name} could not be filled: {error}") from None
-
-    async def save_volume(self, directory: str, name: str, labels: Mapping[str, str], *, is_held: bool) -> bool:
-        """Move a VOLUME's directory into a new named volume, if it `is_held` or has writes.
-
-        Returns whether that volume exists. Raises OSError, ContainerError.
-        """
-        data = self._kept_data(directory)
-        if await self._in_thread(image_volumes.holds_files if is_held else image_volumes.has_writes, data):
-            await saved.save(self.volumes, data, name, labels)
-        return await saved.confirm(self.volumes, name, labels)
-
-    def _kept_data(self, directory: str) -> Path:
-        return image_volumes.Places(self._directories.states, self.volumes.directory).data(directory)
 
     def anonymous_volumes(self, container_id: str) -> Path:
         """The directory of the container's anonymous volumes, which are kept as long as its log."""
@@ -378,7 +295,7 @@ class Runtime:
                 not container.again and await self._in_thread(exists, self._directories.paths(container.id).state)
             ):
                 raise ContainerError(f"container {container.id} exists already")
-            await self._ensure_profile()
+            await self.host.ensure_profile()
             self.warm_up()
             try:
                 if container.order is not None:
@@ -462,7 +379,7 @@ class Runtime:
         Raises BadContainer (invalid limits), ContainerError.
         """
         try:
-            resources = limits.changed_resources(wanted, self._machine.ability)
+            resources = limits.changed_resources(wanted, self.host.machine.ability)
         except ValueError as error:
             raise BadContainer(str(error)) from None
         if not self.runs(container_id):
@@ -516,7 +433,7 @@ class Runtime:
     @asynccontextmanager
     async def workspace(self, container_id: str, skeleton: Path) -> AsyncIterator[Workspace]:
         """Provide a workspace for the duration of a build step. `skeleton` is its container's lowest layer."""
-        await self._ensure_profile()
+        await self.host.ensure_profile()
         try:
             yield Workspace(
                 self._maker,
@@ -596,27 +513,6 @@ class Runtime:
         self._freezer.adopt(name for name, one in result.items() if one.phase == Phase.RUNNING)
         return result
 
-    async def replace_sockets(self) -> None:
-        """Mount the daemon's new sockets in adopted containers that have an earlier daemon's sockets mounted."""
-        sockets = [self._run / name for name in _DAEMON_SOCKETS]
-
-        async def replace_in(container_id: str, pid: int) -> None:
-            config = self._directories.paths(container_id).config
-            try:
-                for target in await self._in_thread(stale_sockets.replace, pid, config, sockets):
-                    _log.info("mounted the daemon's new socket in a container", container=container_id, at=str(target))
-            except OSError as error:
-                if self.runs(container_id):
-                    _log.warning(
-                        "a container keeps a dead socket until it is restarted",
-                        container=container_id,
-                        reason=str(error),
-                    )
-
-        for container_id, one in list(self._containers.items()):
-            if not one.has_ended:
-                await replace_in(container_id, one.record.pid)
-
     def _follow(self, container_id: str, record: Record, rule: Rule | None) -> Monitored:
         paths = self._directories.paths(container_id)
         one = Monitored(record, paths.bundle, partial(self._with_cause, container_id))
@@ -687,9 +583,3 @@ class Runtime:
 
     async def _in_thread[T](self, function: Callable[..., T], *args: Any) -> T:
         return await self._threads.call(partial(function, *args))
-
-
-def _find_conmon() -> str:
-    if (conmon := shutil.which("conmon")) is None:
-        raise RuntimeUnavailable("conmon is not installed: apt-get install conmon")
-    return conmon

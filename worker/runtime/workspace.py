@@ -144,7 +144,7 @@ class Workspace:
         placed = mount_config.arrange(wanted, (one for one in own if one.target != "/etc/hostname"))
         placed = mount_points.resolve(paths.rootfs, placed)
         users = maker.users.path if maker.users is not None else None
-        config = bundle.configuration(container, account, placed, paths.rootfs, maker.machine, users=users)
+        config = bundle.configuration(container, account, placed, paths.rootfs, maker.machine(), users=users)
         # The environment may contain secrets. They do not reach the disk, because the RUN directory is in memory.
         paths.config.touch(0o600)
         paths.config.write_text(maker.filters.text(config))

@@ -11,7 +11,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.storage.image_volumes import is_kept
-from flota.worker.tasks.dependencies import Containers
+from flota.worker.tasks.dependencies import Files
 from flota.worker.tasks.status import StatusTracker
 
 # Seconds between checks. A single replica's first write is urgent, because its node may be lost at any time.
@@ -23,9 +23,9 @@ _LAST_CHECK_TIMEOUT = 2.0
 class KeptVolumes:
     """The kept VOLUMEs of one task. Its status is their only record."""
 
-    def __init__(self, task: Callable[[], Task], containers: Containers, status: StatusTracker) -> None:
+    def __init__(self, task: Callable[[], Task], files: Files, status: StatusTracker) -> None:
         self._task = task
-        self._containers = containers
+        self._files = files
         self._status = status
 
     async def take_over(self, prepared: PreparedTask | None) -> None:
@@ -35,7 +35,7 @@ class KeptVolumes:
         left = self._task().inherited_volumes
         for path, directory in prepared.kept_volumes.items():
             if directory.startswith(NAMED) and directory != left.directories[path]:
-                await self._containers.fill_volume(directory, left.directories[path])
+                await self._files.fill_volume(directory, left.directories[path])
         await self._check(dict(prepared.kept_volumes), prepared.image_id)
 
     @asynccontextmanager
@@ -60,9 +60,7 @@ class KeptVolumes:
     async def _follow(self, prepared: PreparedTask) -> None:
         if self._predates_them(prepared) and not self._status.current.container.kept_volumes:
             with suppress(OSError):
-                await self._check(
-                    await asyncio.to_thread(self._containers.kept_volumes, self._task()), prepared.image_id
-                )
+                await self._check(await asyncio.to_thread(self._files.kept_volumes, self._task()), prepared.image_id)
         while (status := self._status.current.container).kept_volumes:
             is_single = self._task().HasField("inherited_volumes") or not prepared.knows_kept_volumes
             is_urgent = is_single and len(status.held_volumes) < len(status.kept_volumes)
@@ -79,7 +77,7 @@ class KeptVolumes:
 
         def held() -> list[str]:
             # A mounted volume is not searched, as it may be on a server that hangs.
-            return [path for path in sorted(kept) if mount_at(path, mounts) or self._containers.holds_files(kept[path])]
+            return [path for path in sorted(kept) if mount_at(path, mounts) or self._files.holds_files(kept[path])]
 
         if kept:
             self._status.observe_volumes(kept, await asyncio.to_thread(held), image_id)

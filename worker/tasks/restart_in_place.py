@@ -84,7 +84,7 @@ class RestartInPlace:
     async def _restart(self, post_start: Callable[[], Awaitable[Outcome | None]]) -> Outcome | None:
         """Start the program in a new container. Return an outcome if its `post_start` hooks fail."""
         self.teardown.note_resources()
-        await save_writes(self.task(), self.parts.containers)
+        await save_writes(self.task(), self.parts.files)
         await self.program.remove_ended_container()
         self.teardown.forget_stop()
         self.configs.mark_current()

@@ -55,7 +55,7 @@ class TaskVolumes:
         began_at = container.started_at if container.HasField("started_at") else ended_at
         name = name_for(self.task, ended_at.ToDatetime(), directory)
         labels = labels_for(self.task, path, ended_at.seconds - began_at.seconds if expires else None)
-        return await self.parts.containers.save_volume(directory, name, labels, is_held=path in container.kept_volumes)
+        return await self.parts.files.save_volume(directory, name, labels, is_held=path in container.kept_volumes)
 
     async def save_requested(self) -> None:
         """Save the VOLUMEs that the managers have named. The task has ended. Errors are logged."""

@@ -108,11 +108,11 @@ async def test_an_update_of_crun_is_used_unless_it_is_broken(
     try:
         shutil.copy("/bin/false", crun)
         with pytest.raises(RuntimeUnavailable, match="crun --version fails"):
-            await runtime.refresh_programs()
+            await runtime.host.refresh_programs()
         await runtime.create(container)
         await runtime.launch(container.id)
         crun.write_text(f'#!/bin/sh\necho crun version 99\nexec {real} "$@"\n')
-        await runtime.refresh_programs()
+        await runtime.host.refresh_programs()
         done = await runtime.execute(container.id, ["echo", "hi"], limit=60)
         assert (runtime.version, done.output) == ("99", "crun version 99\nhi")
     finally:

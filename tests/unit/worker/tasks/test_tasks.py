@@ -3,7 +3,6 @@
 import asyncio
 import signal
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -146,7 +145,8 @@ async def test_a_leaving_node_ends_its_session_once_its_volume_writers_have_stop
     async def leave() -> None:
         at_goodbye.update(worker.reports)
 
-    leaving = SimpleNamespace(_tasks=worker.tasks, _components=SimpleNamespace(session=SimpleNamespace(leave=leave)))
+    leaving = AsyncMock(_tasks=worker.tasks)
+    leaving._swarm.components.session.leave = leave
     assert await process.Worker.remove_all(leaving, kill=False) == 2
     assert at_goodbye == {"db": "SHUTDOWN", "web": "RUNNING"}
     assert worker.known() == set()
@@ -194,10 +194,10 @@ async def test_a_node_with_a_writer_that_survives_sigkill_leaves_only_by_force(t
     async with asyncio.timeout(60):
         with pytest.raises(FailedPrecondition, match=r"stays in the swarm: task web\.3\.db survives SIGKILL"):
             await process.Worker.remove_all(leaving, kill=False)
-        leaving._components.session.leave.assert_not_awaited()
+        leaving._swarm.components.session.leave.assert_not_awaited()
         assert worker.reports["web"] == "RUNNING"
         assert await process.Worker.remove_all(leaving, kill=False, force=True) == 2
-    leaving._components.session.leave.assert_awaited_once()
+    leaving._swarm.components.session.leave.assert_awaited_once()
     await worker.crash()
 
 
