@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from enum import StrEnum
 from itertools import chain, islice, zip_longest
 from threading import Lock
 
+from flota.base.condition_codes import Code as Code
 from flota.v1.objects_pb2 import NodeCondition
 
 # Seconds for which a condition must persist before it is listed.
@@ -38,36 +38,6 @@ OF_REVERSE_PROXY = "of the reverse proxy"
 OF_SERVICE = " of service "
 # The FILE_SYSTEM_FULL subject for the disk that determines node pressure. Other subjects are paths.
 STATE_DIRECTORY = "the state directory"
-
-
-class Code(StrEnum):
-    """The kinds of conditions. Each value except FILE_SYSTEM_FULL is also the code of a problem."""
-
-    NETWORK_NOT_APPLIED = "network-not-applied"
-    COMPONENT_FAILING = "node-component-failing"
-    CERTIFICATE_NOT_RENEWED = "node-certificate-not-renewed"
-    IMAGE_TRANSFER_STALLED = "image-transfer-stalled"
-    BUILD_STALLED = "build-stalled"
-    TASK_STUCK = "task-stuck"
-    LOG_SET_ASIDE = "manager-log-set-aside"
-    MANAGER_HUNG = "manager-hung"
-    CLOCK_SKEW = "clock-skew"
-    LOGS_NOT_SHIPPED = "logs-not-shipped"
-    LOGS_DROPPED = "logs-dropped"
-    PATH_LOSS = "data-path-loss"
-    BALANCER_LOSS = "load-balancer-loss"
-    PROXY_DOWN = "proxy-down"
-    DISK_FULL = "node-disk-full"
-    FILE_SYSTEM_FULL = "file-system-full"
-    DISK_READ_ONLY = "node-disk-read-only"
-    SECOND_WRITER = "docker-second-writer"
-    FIREWALL_DROPS = "node-firewall-drops"
-    CONNECTION_TABLE_FULL = "node-connection-table-full"
-    NAME_SERVER_DOWN = "name-server-down"
-    ROUTE_FAILING = "route-failing"
-    TASK_NOT_ACCEPTING = "task-not-accepting"
-    TASK_OOM_KILLS = "task-oom-kills"
-    TAKE_OVER_UNFINISHED = "take-over-unfinished"
 
 
 @dataclass

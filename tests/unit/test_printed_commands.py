@@ -18,7 +18,7 @@ FOLDERS = ("flota", "manager", "overlay", "stacks", "worker")
 WITH_TEMPLATES = {
     "flota/terminal/habits.py",
     "flota/terminal/next_steps.py",
-    "manager/problems/rules/node_conditions.py",
+    "flota/base/condition_codes.py",
 }
 # They quote commands that flota runs itself, or the command of a container.
 WITH_SHLEX = {
