@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 from flota.specs.findings import Finding, Severity
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import offer
 from flota.specs.networks.network_options import HOST
 from flota.stacks.model import Stack
 from flota.v1.objects_pb2 import Service
@@ -36,7 +37,9 @@ def apply_additions(stack: Stack, existing: Mapping[str, Service]) -> list[Findi
         else:
             specs.append(spec)
             text = f"a service from before release 0.5.0 ignores {', '.join(stack.additions[name].keys)}"
-            remedy = f"to apply that, run `flota service rm {shell_words(name)}` and deploy again"
+            remedy = (
+                "to apply that, " + offer(f"flota service rm {shell_words(name)}", "run `{}`") + " and deploy again"
+            )
             findings.append(Finding(text, Severity.NOTE, remedy=remedy, service=name))
     stack.services = specs
     stack.additions = {}

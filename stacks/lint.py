@@ -5,9 +5,9 @@ rule runs.
 """
 
 import re
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator
 
+from flota.specs.findings import Finding
 from flota.specs.images.image_references import ImageReference
 from flota.specs.limits import MAX_SPEC_BYTES, spec_too_large
 from flota.specs.services.secret_variables import secrets_in
@@ -30,26 +30,23 @@ _URL_PASSWORD = re.compile(r"://[^\s/:@]*:(?!\{\{)[^\s/@]+@")
 _SWITCHES = ("yes", "no", "true", "false", "on", "off", "1", "0")
 
 
-@dataclass(frozen=True, order=True)
-class Finding:
-    """One lint finding, printed as one line."""
+def line_of(finding: Finding) -> str:
+    """Return a finding as `stack lint` prints it. Its code is the rule."""
+    text = f"{finding.key}: {finding.text}" if finding.key else finding.text
+    return one_line(f"{finding.but(text=text)} [{finding.code}]")
 
-    file: str
-    line: int
-    key: str
-    rule: str
-    message: str
 
-    def __str__(self) -> str:
-        place = f"{self.file}:{self.line}" if self.line else self.file
-        return one_line(f"{place}: {f'{self.key}: ' if self.key else ''}{self.message} [{self.rule}]")
+def in_order(findings: Iterable[Finding]) -> list[Finding]:
+    """Return the distinct findings in the order of their places."""
+    by_place = {(one.file, one.line, one.key, one.code, one.text): one for one in findings}
+    return [by_place[place] for place in sorted(by_place)]
 
 
 def find_all(project: Project, documents: list[Map]) -> list[Finding]:
     """All findings of a finished project; `documents` are its parsed files."""
     found = [_finding(name, location, text) for name, rule in RULES.items() for location, text in rule(project.tree)]
     found += [_finding("decimal-mode", location, text) for tree in documents for location, text in _modes(tree)]
-    return sorted(set(found))
+    return in_order(found)
 
 
 def oversized(project: Project, stack: Stack) -> Iterator[Finding]:
@@ -61,7 +58,7 @@ def oversized(project: Project, stack: Stack) -> Iterator[Finding]:
 
 
 def _finding(rule: str, location: SourceLocation, text: str) -> Finding:
-    return Finding(location.place.file, location.place.line, key_path(location.path), rule, text)
+    return Finding(text, file=location.place.file, line=location.place.line, key=key_path(location.path), code=rule)
 
 
 def _services(tree: Map) -> Iterator[tuple[str, Map, SourceLocation]]:

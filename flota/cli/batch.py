@@ -4,25 +4,25 @@ from collections.abc import Awaitable, Callable, Iterable
 
 lazy import grpc
 
-from flota.client.errors import ClientError
+from flota.client.errors import ClientError, Lines, lines_of
 from flota.terminal.failures import fail_with
 from flota.terminal.output.screen import echo
 lazy from flota.client.names import explained
 lazy from flota.terminal.session import Session
 
 
-async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str], Awaitable[str]]) -> None:
+async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str], Awaitable[Lines]]) -> None:
     """Call `act` for each name and print its result. Raises CommandFailed with all failures."""
     failures = []
     for each in wanted:
         try:
-            line = await act(each)
+            result = await act(each)
         except ClientError as failure:
-            failures.append(failure.line)
+            failures.append(failure.lines)
         except grpc.aio.AioRpcError as error:
-            failures.append((await explained(session, error)).line)
+            failures.append((await explained(session, error)).lines)
         else:
-            echo(line, exact=True)
+            echo(*map(str, lines_of(result)), exact=True)
     fail_with(failures)
 
 

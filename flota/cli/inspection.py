@@ -18,10 +18,10 @@ async def inspect_each[T](
     find: Callable[[Session, str], Awaitable[T]],
     shape: Callable[[T], Any],
     form: str | None,
-    pretty: Callable[..., str] | None = None,
+    pretty: Callable[..., list[str]] | None = None,
     uses: Callable[[T], Awaitable[list[str]]] | None = None,
 ) -> None:
-    """Print each object that `find` finds: `shape` converts it to JSON, `pretty` (if given) to text.
+    """Print each object that `find` finds: `shape` converts it to JSON, `pretty` (if given) to lines.
 
     `uses` lists what uses an object. The list appears as UsedBy in JSON, and is the second argument of `pretty`.
     `kind` names the type for templates. Raises BadFlag for a bad template, CommandFailed if an object was not found.
@@ -34,7 +34,7 @@ async def inspect_each[T](
         for number, (obj, more) in enumerate(zip(found, extras, strict=True)):
             if number:
                 echo("")
-            echo(pretty(obj, *more), exact=True)
+            echo(*pretty(obj, *more), exact=True)
     elif found or not form:
         shapes = zip(map(shape, found), extras, strict=True)
         print_objects((one | {"UsedBy": more[0]} if more else one for one, more in shapes), form, kind)

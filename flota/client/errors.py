@@ -1,24 +1,46 @@
 """Errors of the client. The text of each is written for the user."""
 
 import sys
+from collections.abc import Sequence
 
-from flota.client.text.lines import ErrorLine, FailureReport
+lazy from flota.specs.messages.diagnostics import Diagnostic, Wording
+lazy from flota.specs.messages.error_reasons import Reason
+
+# Docker's words before the error of a call.
+DAEMON_SAYS = "Error response from daemon: "
+LOG_HEADING = "Last log lines of the failed task:"
+
+# A message of one line, or of several. The command line escapes every line break inside a line.
+type Lines = Wording | Sequence[Wording]
+
+
+def lines_of(message: Lines) -> list[Diagnostic]:
+    return [Diagnostic.of(message)] if isinstance(message, str | Diagnostic) else list(map(Diagnostic.of, message))
+
+
+def not_found(kind: str, name: str, remark: str, text: str = "") -> Wording:
+    """Return the message for a missing object. A `remark`, such as a similar name, takes the place of a next step."""
+    text = text or f"no such {kind}: {name}"
+    return text + remark if remark else Diagnostic(text, Reason.NOT_FOUND, {"kind": kind, "name": name})
 
 
 class ClientError(Exception):
     """The base of all errors of the client."""
 
-    @property
-    def line(self) -> str:
-        """The message with its reason and names. `str` drops them, because YAML, for example, refuses an ErrorLine."""
-        message = self.args[0] if self.args else None
-        return message if isinstance(message, ErrorLine) else str(self)
+    def __init__(self, message: Lines = "", *, log: Sequence[str] = ()) -> None:
+        """`log` has the last lines of a failed task's log. They follow the message's first line."""
+        self.diagnostic, *self.details = lines_of(message)
+        self.log = log
+        super().__init__("\n".join(map(str, self.lines)))
 
     @property
-    def report(self) -> FailureReport | None:
-        """The reason, the task's log and the advice, if the message consists of these."""
-        message = self.args[0] if self.args else None
-        return message if isinstance(message, FailureReport) else None
+    def lines(self) -> list[Diagnostic]:
+        """The whole message."""
+        return [self.diagnostic, *lines_of(self.quoted_log), *self.details]
+
+    @property
+    def quoted_log(self) -> list[str]:
+        return [LOG_HEADING, *(f"  {line}" for line in self.log)] if self.log else []
 
 
 class InvalidInput(ClientError):

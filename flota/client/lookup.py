@@ -6,9 +6,8 @@ The daemon decides what matches, in Docker's order: an id, then a name, then a u
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import batched
 
-from flota.client.errors import ClientError, Missing, NodeOnly, status_of
+from flota.client.errors import ClientError, Lines, Missing, NodeOnly, not_found, status_of
 from flota.client.names import suggestion_from
-from flota.client.text.lines import not_found
 lazy from flota.client.session import Session
 lazy from flota.specs.versions import later_versions, with_number
 lazy from flota.v1.control_pb2 import (
@@ -44,22 +43,22 @@ async def every[T](session: Session, find: Callable[[Session, str], Awaitable[T]
 
 async def each[T](
     session: Session, find: Callable[[Session, str], Awaitable[T]], wanted: Iterable[str]
-) -> tuple[list[T], list[str]]:
-    """The objects found for `wanted`, in order, and an error line for each other one."""
+) -> tuple[list[T], list[Lines]]:
+    """The objects found for `wanted`, in order, and the error for each other one."""
 
-    async def one(session: Session, word: str) -> T | str:
+    async def one(session: Session, word: str) -> T | ClientError:
         try:
             return await find(session, word)
         except ClientError as failure:
-            return failure.line
+            return failure
         except Exception as error:
             if status_of(error) in ("", "UNAVAILABLE"):
                 raise
-            return session.failure(error).line
+            return session.failure(error)
 
     answers = await every(session, one, wanted)
-    found = [answer for answer in answers if not isinstance(answer, str)]
-    return found, [answer for answer in answers if isinstance(answer, str)]
+    found = [answer for answer in answers if not isinstance(answer, ClientError)]
+    return found, [answer.lines for answer in answers if isinstance(answer, ClientError)]
 
 
 async def service(session: Session, wanted: str) -> Service:

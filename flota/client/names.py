@@ -1,8 +1,7 @@
 """Lists a swarm's object names by kind, and suggests the closest match for an unknown name."""
 
-from flota.client.errors import ClientError, Missing, status_of
+from flota.client.errors import ClientError, Missing, not_found, status_of
 from flota.client.text.formatting import suggestion
-from flota.client.text.lines import not_found, reason_and_names
 from flota.specs.access.ownership import STACK
 lazy from flota.client.session import Session
 lazy from flota.specs.messages.error_reasons import Reason
@@ -59,8 +58,8 @@ async def no_such_stack(session: Session, name: str) -> Missing:
 async def explained(session: Session, error: BaseException) -> ClientError:
     """Convert a gRPC error to a ClientError. A not-found error gets a "did you mean" suggestion."""
     failure = session.failure(error)
-    reason, names = reason_and_names(failure.line)
-    is_missing = reason is Reason.NOT_FOUND and status_of(error) in ("NOT_FOUND", "INVALID_ARGUMENT")
+    names = failure.diagnostic.names
+    is_missing = failure.diagnostic.code == Reason.NOT_FOUND and status_of(error) in ("NOT_FOUND", "INVALID_ARGUMENT")
     if is_missing and "name" in names and (near := await suggestion_from(session, names["name"], names["kind"])):
         return type(failure)(f"{failure}{near}")
     return failure

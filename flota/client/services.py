@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from flota.client import lookup
 from flota.client.errors import ClientError, InvalidInput
 from flota.client.retry import retry_on_conflict
+from flota.specs.messages.diagnostics import offer
 lazy from flota.client.findings import findings_of, report
 lazy from flota.client.images.image_pins import pin
 lazy from flota.client.session import Session
@@ -198,7 +199,10 @@ def set_replicas(spec: ServiceSpec, replicas: int) -> None:
 def restart_tasks(spec: ServiceSpec) -> bool:
     """Replace all tasks. Raises ClientError when there are none to replace."""
     if spec.stopped:
-        raise ClientError(f"service {spec.annotations.name} is stopped: run flota service start")
+        raise ClientError(
+            f"service {spec.annotations.name} is stopped: "
+            + offer(f"flota service start {shell_words(spec.annotations.name)}", "run flota service start")
+        )
     spec.task.force_update += 1
     return True
 

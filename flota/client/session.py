@@ -11,6 +11,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from typing import Any, cast
 lazy import asyncio
 lazy import socket
+lazy from dataclasses import replace
 
 lazy import grpc
 lazy import grpc.aio
@@ -18,8 +19,17 @@ lazy import grpc.aio
 from flota.client.connection.addresses import SSH, TCP, machines_of, socket_path
 from flota.client.connection.daemon_advice import how_to_get_access, how_to_start
 from flota.client.connection.targets import Target, target_of
-from flota.client.errors import ClientError, Conflict, Forbidden, Missing, NodeOnly, Refused, Unavailable, status_of
-from flota.client.text.lines import error_line
+from flota.client.errors import (
+    DAEMON_SAYS,
+    ClientError,
+    Conflict,
+    Forbidden,
+    Missing,
+    NodeOnly,
+    Refused,
+    Unavailable,
+    status_of,
+)
 from flota.specs.messages.command_lines import shell_words
 lazy from flota.client.connection.contexts import pin
 lazy from flota.client.connection.credentials import Credentials, read, unpack
@@ -29,7 +39,7 @@ lazy from flota.client.connection.slow_calls import SlowDiskNotice
 lazy from flota.client.connection.ssh import Tunnel
 lazy from flota.client.connection.staleness import Consistency, StaleWarning
 lazy from flota.rpc.channels import local_channel, managers_channel
-lazy from flota.rpc.errors import names_in, reason_of
+lazy from flota.rpc.errors import record_of
 lazy from flota.rpc.hung_peers import failing_hung_attempts
 lazy from flota.rpc.idempotency import LOST, IdempotentCreates
 lazy from flota.v1 import (
@@ -501,8 +511,10 @@ def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:
             return reason
     if error.code() == grpc.StatusCode.UNIMPLEMENTED and details.startswith("Method not found"):
         details = "this daemon does not know the request: it is older than this command"
-    line = error_line(f"Error response from daemon: {details}", reason_of(error), names_in(error))
-    return _ERRORS.get(error.code().name, ClientError)(line)
+    record = record_of(error)
+    return _ERRORS.get(error.code().name, ClientError)(
+        DAEMON_SAYS + (record if record.steps else replace(record, text=details))
+    )
 
 
 def _never_connected(details: str) -> bool:

@@ -7,8 +7,8 @@ from flota.client.errors import NotConverged
 from flota.client.reconnect import until_answered
 from flota.client.rollouts import stored_or_evaluated, watch_with_rollouts
 from flota.client.session import Session
-from flota.client.text.lines import FailureReport
 from flota.client.watch import Selector, View
+from flota.specs.messages.diagnostics import Wording, diagnostic_of
 from flota.specs.rollout.updates import is_retried_rollback, update_mark
 from flota.specs.services.convergence import Convergence, Goal, Progress
 from flota.specs.services.stability import Stability, Stuck
@@ -21,10 +21,9 @@ REDRAW_SECONDS = 0.1
 _LOG_LINES = 10
 
 
-async def failure_report(session: Session, reason: str, task_id: str, advice: Sequence[str]) -> FailureReport:
-    """Format a failure: the reason, the last log lines of the failed task (if any), and the advice."""
-    lines = await last_lines(session, task_id, _LOG_LINES) if task_id else []
-    return FailureReport(reason, lines, advice)
+async def failure_report(session: Session, reason: Wording, task_id: str, advice: Sequence[Wording]) -> NotConverged:
+    """Return the error with the reason, the last log lines of the failed task (if any), and the advice."""
+    return NotConverged([reason, *advice], log=await last_lines(session, task_id, _LOG_LINES) if task_id else [])
 
 
 async def are_confirmed(session: Session, waits: Collection[Stability]) -> bool:
@@ -88,7 +87,7 @@ class Waiter:
                     break
         except Stuck as stuck:
             self._display.drop_details()
-            raise NotConverged(await failure_report(self._session, str(stuck), stuck.task_id, stuck.advice)) from None
+            raise await failure_report(self._session, diagnostic_of(stuck), stuck.task_id, stuck.advice) from None
         finally:
             self._display.close()
         for id, convergence in self._services.items():

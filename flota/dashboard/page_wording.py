@@ -1,67 +1,99 @@
-"""Rewords the messages of the managers and of the client library for a page. Pure.
-
-Those messages are written for the command line. A page names its own button or checkbox instead, or else the key of the
-Compose file. A user's value and a program's output that a message quotes stay as they are.
-"""
+"""Words the steps of a message for a page: it names its own button or checkbox, or a key of the Compose file. Pure."""
 
 import re
+import shlex
+from collections.abc import Callable
 
-from flota.client.text.lines import LOG_HEADING
-from flota.specs.messages.diagnostics import BEFORE_OUTPUT
+from flota.specs.findings import Finding
+from flota.specs.messages.diagnostics import BEFORE_OUTPUT, Diagnostic, Step, Wording
 
-_PRUNE = "the checkbox “Remove what the file no longer names”"
-_PHRASES = {
-    "--prune removes it": f"{_PRUNE} removes it",
-    "deploy with --prune, which": f"deploy with {_PRUNE}, which",
-    "--prune would delete": f"{_PRUNE} would delete",
-    "to run that one: --image": "to run that one, set the image to",
-    "a new user needs a role (--role)": "use “Invite” to add a user",
-    "leave out role and stacks, or change them with flota user update": "use “Invite again” or “Change” in that row",
-    "is stopped: run flota service start": "is stopped: press “Start”",
-    "restore it without --in-place": "restore it “Into a new volume”",
-    "say which with --node": "only the command line can choose among them",
-    "--node chooses among": "only the command line can choose among",
-    "a share needs a base: --reserve-cpu or --limit-cpu": "a share needs a base: cpus under deploy.resources",
-    "such as --canary 10%:2m": "in x-flota.canary",
-    "need a maximum: --replicas-max": "need a maximum: x-flota.replicas_max",
-    "scaling to zero needs --sleep-after": "scaling to zero needs x-flota.sleep_after",
-    "--target-cpu or --target-requests": "x-flota.target_cpu or x-flota.target_requests",
-    "change --replicas-min or --replicas-max, or end that with --replicas-max 0": (
-        "change or remove x-flota.replicas_min and x-flota.replicas_max in its Compose file, "
-        "or use flota service update"
-    ),
-    "add it with --secret or under secrets:": "add it under secrets:",
-    "in its Compose file, or --restart-condition none": "in its Compose file",
-    "(--replicas-max-per-node 1)": "under deploy.placement",
-    "(enable_ipv6: true, or --ipv6)": "(enable_ipv6: true)",
-    "networks with IPv6 (--ipv6)": "networks with enable_ipv6",
-    "choose some with --profile": "remove the profiles of those that should run",
-    "choose one with --profile": "remove its profiles",
-    "choose one with --node": "only the command line can choose among them",
-    "--lost-after starts it": "the setting lost_after starts it",
-    "its own --lost-after": "its own setting lost_after",
-    "--wait-for-ports": "the setting wait_for_ports",
-    "with --health-start-period": "with a start_period",
-    "--update-monitor 0": "a monitor time of 0",
-    "the default of --replicas-max-per-node": "the default of max_replicas_per_node",
-    "the target port of --publish": "the published port's target",
-    "the port of --route": "the route's port",
-    "does not have --allow-downtime": "does not have the setting allow_downtime",
+# The button for `flota KIND VERB NAME`, on the page of that object.
+_BUTTONS = {
+    "stack": {"promote": "Promote", "abort": "Abort", "rollback": "Roll back", "sync": "Sync now", "rm": "Remove"},
+    "service": {
+        "start": "Start",
+        "stop": "Stop",
+        "restart": "Restart",
+        "run": "Run now",
+        "rm": "Remove",
+        "rollback": "Roll back",
+        "resume": "Resume the update",
+        "promote": "Promote the canary",
+    },
 }
-# The commands that have a button. In a message, each is followed by the name of its stack.
-_BUTTONS = {"stack promote": "Promote", "stack abort": "Abort", "stack rollback": "Roll back", "stack sync": "Sync now"}
-_COMMAND = rf"(?:run: )?flota (?P<command>{'|'.join(_BUTTONS)}) [\w-]+"
-# A value as `repr` writes it, a command's output, and a task's log.
-_QUOTED = rf"""(?<!\w)(?P<mark>['"])(?:\\.|[^\\\n])*?(?P=mark)|(?:{BEFORE_OUTPUT}).*|{LOG_HEADING}(?:\n  .*)*"""
-_PART = re.compile("|".join([_QUOTED, _COMMAND, *map(re.escape, _PHRASES)]))
+# What a page says in place of a step that needs a flag.
+_INSTEAD_OF_STEP = {
+    "--role": "use “Invite” to add a user",
+    "--stack": "use “Invite again” or “Change” in that row",
+    "--in-place": "restore it “Into a new volume”",
+    "--node": "only the command line can choose among them",
+}
+# Stored texts, such as a task's error or a plan's note, have no record. These are the flags that they name.
+_INSTEAD_OF_FLAG = {
+    "--prune": "the checkbox “Remove what the file no longer names”",
+    "--wait-for-ports": "x-flota.wait_for_ports",
+    "--lost-after": "x-flota.lost_after",
+    "--allow-downtime": "x-flota.allow_downtime",
+    "--health-start-period": "healthcheck.start_period",
+    "--update-monitor": "update_config.monitor",
+    "--replicas-max-per-node": "max_replicas_per_node",
+    "--restart-condition": "restart_policy.condition",
+    "--publish": "the published port",
+    "--route": "the route",
+}
+# Likewise, the commands that they name in backticks.
+_INSTEAD_OF_COMMAND = {
+    "service stop": "the service's button “Stop”",
+    "service rm": "the service's button “Remove”",
+    "service ps": "the service's page",
+    "stack sync": "the stack's button “Sync now”",
+    "stack rollback": "the stack's button “Roll back”",
+    "secret rm": "the secret's button “Remove”",
+    "config rm": "the config's button “Remove”",
+    "volume promote": "the volume's button “Promote a copy”",
+    "volume ls": "the list of volumes",
+    "status": "the overview",
+}
+# These stay as they are: a value as `repr` writes it, a program's output, and a command with flags.
+_LITERAL = (
+    r"""(?<!\w)(?P<mark>['"])(?:\\.|[^\\\n])*?(?P=mark)"""
+    rf"|(?:{BEFORE_OUTPUT}).*|\bflota (?:[a-z-]+ ){{1,3}}--[^;)\n]*"
+)
+_TOKEN = re.compile(rf"{_LITERAL}|(?P<run>\brun )?(?<!`)`(?P<code>[^`\n]+)`|(?:{'|'.join(_INSTEAD_OF_FLAG)})(?![\w-])")
 
 
-def for_page(message: str) -> str:
-    """Return the message with the page's words in place of flags and commands."""
-    return _PART.sub(_reworded, message)
+def button_of(command: str) -> str:
+    """Return how to run a command on its object's page, or "" if that has no button for it."""
+    match shlex.split(command):
+        case ["flota", kind, verb, _] if verb in _BUTTONS.get(kind, ()):
+            return f"press “{_BUTTONS[kind][verb]}” on the {kind}'s page"
+    return ""
 
 
-def _reworded(part: re.Match[str]) -> str:
-    if part["command"]:
-        return f"press “{_BUTTONS[part['command']]}” on the stack's page"
-    return _PHRASES.get(part[0], part[0])
+def for_page(message: Wording, button: Callable[[str], str] = button_of) -> str:
+    """Return the message with the page's controls. `button` words a command, or returns "" to keep it."""
+    record = Diagnostic.of(message)
+    if isinstance(message, Finding):
+        record = message.removesuffix(str(message.diagnostic)) + message.diagnostic
+    text = record.before_output + record.output if record.output else _plain(record.text)
+    return text + "".join(_plain(step.words) + _control(step, button) for step in record.steps)
+
+
+def _control(step: Step, button: Callable[[str], str]) -> str:
+    if step.command:
+        return button(step.command) or _plain(step.typed)
+    return _INSTEAD_OF_STEP.get(step.flag, step.typed) if step.flag else step.in_file
+
+
+def _plain(text: str) -> str:
+    """Replace the flags and commands of a text without a record, and its other backticks by quotation marks."""
+    return _TOKEN.sub(_instead_of, text)
+
+
+def _instead_of(token: re.Match[str]) -> str:
+    if (code := token["code"]) is None:
+        return _INSTEAD_OF_FLAG.get(token[0], token[0])
+    command = " ".join(code.removeprefix("flota ").split()[:2])
+    if command in _INSTEAD_OF_COMMAND and " --" not in code:
+        return "use " * bool(token["run"]) + _INSTEAD_OF_COMMAND[command]
+    return f"{token['run'] or ''}“{code}”"

@@ -28,9 +28,10 @@ class BadValue(ValueError):
         self.allowed = str(allowed)
         self.rule = Diagnostic.of(allowed)
 
-    def of(self, field: str) -> str:
+    def of(self, field: str) -> Diagnostic:
         """Return the full error message for the named field."""
-        return f"invalid {field} {quoted(self.value)}: {self.allowed}"
+        names = {"kind": field} if self.rule.code else {}
+        return invalid(field, self.value, self.rule) + Diagnostic(names=names)
 
 
 class SpecError(ValueError):

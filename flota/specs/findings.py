@@ -13,6 +13,7 @@ _MIN_GROUP = 3
 
 # The values of `Finding.code`.
 DATA_FOLDER_NOT_COPIED = "data-folder-not-copied"
+DIFFERS_FROM_SWARM = "differs-from-swarm"
 EXTERNAL_VOLUME_MISSING = "external-volume-missing"
 IMAGE_GOES_BACK = "image-goes-back"
 POLLED_IMAGE_TAKEN_BACK = "polled-image-taken-back"

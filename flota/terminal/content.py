@@ -7,6 +7,8 @@ from typing import IO, AnyStr, BinaryIO
 from flota.client.files import MAX_FILE_BYTES
 from flota.specs.syntax.text_files import NOT_TEXT, decoded
 from flota.terminal.failures import BadFlag, CommandFailed
+lazy from flota.specs.messages.diagnostics import Diagnostic
+lazy from flota.specs.messages.error_reasons import Reason
 lazy from flota.specs.syntax.units import format_size
 
 
@@ -53,7 +55,8 @@ def open_file(path: str) -> BinaryIO:
         if os.path.isdir(path):  # noqa: TID251 - no stored data depends on it
             raise IsADirectoryError(21, "Is a directory")
     except OSError as error:
-        raise CommandFailed(f"cannot read {path}: {error.strerror}") from None
+        code = Reason.NO_SUCH_FILE if isinstance(error, FileNotFoundError) else ""
+        raise CommandFailed(Diagnostic(f"cannot read {path}: {error.strerror}", code)) from None
     return file
 
 

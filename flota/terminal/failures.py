@@ -12,10 +12,10 @@ lazy import traceback
 
 import click
 
-from flota.client.errors import ClientError, InvalidInput
-from flota.client.text.lines import lines_of, multiline, prefixed
+from flota.client.errors import ClientError, InvalidInput, Lines, lines_of
 from flota.terminal.output.repeats import echo_new
 from flota.terminal.typed_values import as_typed
+lazy from flota.specs.messages.diagnostics import Diagnostic
 lazy from flota.terminal.habits import instead_of
 lazy from flota.terminal.next_steps import with_next_step
 
@@ -32,15 +32,15 @@ OUTPUT_CLOSED = 141
 class CommandFailed(ClientError):
     """The command failed; the message is for the user."""
 
-    def __init__(self, message: str, status: int = FAILED) -> None:
-        super().__init__(message)
+    def __init__(self, message: Lines, status: int = FAILED, *, log: Sequence[str] = ()) -> None:
+        super().__init__(message, log=log)
         self.status = status
 
 
 class BadFlag(CommandFailed, InvalidInput):
     """A flag's value is wrong."""
 
-    def __init__(self, message: str) -> None:
+    def __init__(self, message: Lines) -> None:
         super().__init__(message, USAGE)
 
 
@@ -61,10 +61,11 @@ def report(error: BaseException, arguments: Sequence[str] = (), command: str = "
     if os.environ.get("FLOTA_DEBUG"):
         traceback.print_exception(error)
     message, status = describe(error, arguments)
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
     if message:
-        # Other lines, such as a task's log, only add detail.
-        lines = (with_next_step(line, command) if line.startswith("flota: ") else line for line in lines_of(message))
-        echo_new(*(as_typed(line, arguments) for line in lines), err=True)
+        lines = _prefixed(error.lines) if isinstance(error, ClientError) else lines_of(message)
+        echo_new(*(with_next_step(as_typed(line, arguments), command) for line in lines), err=True)
     return status
 
 
@@ -79,9 +80,9 @@ def describe(error: BaseException, arguments: Sequence[str] = ()) -> tuple[str, 
     if isinstance(error, click.ClickException):
         return f"flota: {error.format_message()}", error.exit_code
     if isinstance(error, CommandFailed):
-        return prefixed("flota: ", error.line), error.status
+        return f"flota: {error}", error.status
     if isinstance(error, ClientError):
-        return prefixed("flota: ", error.line), USAGE if isinstance(error, InvalidInput) else FAILED
+        return f"flota: {error}", USAGE if isinstance(error, InvalidInput) else FAILED
     if isinstance(error, BaseExceptionGroup):
         return describe(error.exceptions[0])
     grpc = sys.modules.get("grpc")
@@ -111,10 +112,14 @@ def _usage(error: click.UsageError, arguments: Sequence[str]) -> str:
     return f"{message}{nearest} See '{path} --help'."
 
 
-def fail_with(failures: Iterable[str]) -> None:
+def fail_with(failures: Iterable[Lines]) -> None:
     """Raise CommandFailed with a line for each distinct failure, if any."""
-    if lines := list(dict.fromkeys(failures)):
-        raise CommandFailed(multiline([lines[0], *(prefixed("flota: ", line) for line in lines[1:])]))
+    if distinct := list(dict.fromkeys(tuple(lines_of(failure)) for failure in failures)):
+        raise CommandFailed([*distinct[0], *(line for lines in distinct[1:] for line in _prefixed(lines))])
+
+
+def _prefixed(lines: Sequence[Diagnostic]) -> list[Diagnostic]:
+    return ["flota: " + lines[0], *lines[1:]]
 
 
 def require_linux(what: str) -> None:

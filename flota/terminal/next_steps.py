@@ -4,13 +4,14 @@ The managers' errors also reach Docker's clients and the dashboard, so the comma
 """
 
 import re
+from collections import defaultdict
+from itertools import islice
 
-from flota.client.text.lines import reason_and_names
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.specs.messages.error_reasons import Reason
 
 _LISTED = "service|stack|task|node|network|secret|config|volume|image|user|backup target"
-_NO_FILE = "No such file or directory"
 _RUN_IMAGE = "To start an image instead of a service's task: flota service create IMAGE"
 _REMOVE_NODE = "flota node update --availability drain {name}, or as a last resort: flota node rm --force {name}"
 # A pattern of the command, the error's reason, a pattern of the object's kind, and the step. The first match applies.
@@ -37,56 +38,50 @@ _STEPS = (
     (".*", Reason.NO_RUNNING_TASK, "", "To see its tasks: flota service ps {name}"),
     (".*", Reason.OTHER_STACK, "", "Ask an admin to do it, or for access"),
     (".*", Reason.ROLE_NEEDED, "", "Ask an admin to do it, or for that role"),
-)
-# Errors without a reason: those of other programs, of a value's syntax, and of a new service's tasks.
-# Patterns of the command and of the error's end, and the step.
-_STEPS_BY_TEXT = (
-    (".*", r"invalid memory \w+ '?(\d{1,4})'?: at least .*", r"A number without a unit means bytes: write \1M"),
-    (".*", r"invalid --mount.* must be key=value", "For example: source=data,target=/data"),
-    (".*", r"invalid subnet '([\d.]+)': a prefix length .*", r"For example: \1/24"),
+    (".*", Reason.TOO_LITTLE_MEMORY, "", "A number without a unit means bytes: write {bytes}M"),
+    (".*", Reason.NOT_A_PAIR, "--mount.*", "For example: source=data,target=/data"),
+    (".*", Reason.NO_PREFIX_LENGTH, "", "For example: {address}/24"),
+    ("stack .*", Reason.NOT_A_LIST, "", "Write it in brackets: [{text}]"),
+    ("stack .*", Reason.NOT_A_TEXT, "environment|labels|args", "Write - KEY=VALUE, or KEY: VALUE without the dash"),
+    ("stack .*", Reason.NO_SUCH_FILE, "Compose", "Check the path, which starts at the current directory"),
+    ("(secret|config) create", Reason.NO_SUCH_FILE, "", "Name a file, or pipe the value in and name -"),
     (
         "service create",
-        r"\(copy it there with its content.*",
+        Reason.NO_BIND_SOURCE,
+        "",
         "If the service needs no existing files, create the directory on a node",
     ),
     (
         "service create",
-        r"service (\S+) does not converge: .* the program to run, ('[^' ]+ [^']*'), is not in the image.*",
-        r"Quotes make the command one word. To split it: flota service update --args \2 \1",
+        Reason.UNSPLIT_COMMAND,
+        "",
+        "Quotes make the command one word. To split it: flota service update --args {program} {name}",
     ),
-    ("stack .*", r"a list is needed, not the text ('[^'…]*')", r"Write it in brackets: [\1]"),
+    ("service create", Reason.NOT_CONVERGING, "", "Correct it with: flota service update OPTIONS {name}"),
+)
+# The errors of `flota exec` that the container runtime has worded. The first match applies.
+_STEPS_OF_RUNTIME = (
     (
-        "stack .*",
-        r"(environment|labels|args)\[\d+\]: a text is needed, not a mapping",
-        "Write - KEY=VALUE, or KEY: VALUE without the dash",
-    ),
-    ("service create", r"service (\S+) does not converge: [^;]*", r"Correct it with: flota service update OPTIONS \1"),
-    ("(secret|config) create", _NO_FILE, "Name a file, or pipe the value in and name -"),
-    ("stack .*", f"cannot read it: {_NO_FILE}", "Check the path, which starts at the current directory"),
-    (
-        "exec",
-        r"executable file `(/usr)?(/bin/)?sh` not found.*",
+        r"executable file `(/usr)?(/bin/)?sh` not found",
         "The image has no shell. Use the shell of another image: flota debug --image busybox TASK",
     ),
     (
-        "exec",
-        r"executable file .* not found in \$PATH.*",
+        r"executable file .* not found in \$PATH",
         "Try sh, or use the programs of another image: flota debug --image IMAGE TASK",
     ),
 )
+# These errors quote a task's error, which is stored without a record. It has a remedy of its own if it has this mark.
+_OWN_REMEDY = {Reason.NO_RUNNING_TASK.value: "flota ", Reason.NOT_CONVERGING.value: ";"}
 
 
-def with_next_step(error: str, command: str) -> str:
+def with_next_step(error: Diagnostic, command: str) -> str:
     """Return a line of an error, with the next step if one is known. `command` is such as "service create"."""
-    reason, names = reason_and_names(error)
-    if reason is Reason.NO_RUNNING_TASK and "flota " in error.partition(f" {names.get('name')} ")[2]:
-        # The task's error, which the line quotes, has a command of its own.
-        return error
-    for commands, known, kinds, step in _STEPS:
-        if reason is known and re.fullmatch(commands, command) and re.fullmatch(kinds, names.get("kind", "")):
-            words = {key: shell_words(name) for key, name in names.items()}
-            return f"{error}. {step.format_map({'name': 'NAME', **words})}"
-    for commands, ending, step in _STEPS_BY_TEXT:
-        if re.fullmatch(commands, command) and (match := re.search(f"(?:{ending})$", error)):
-            return f"{error}. {match.expand(step)}"
-    return error
+    line, names = str(error), error.names
+    if error.code in _OWN_REMEDY and _OWN_REMEDY[error.code] in line.partition(f" {names.get('name')} ")[2]:
+        return line
+    for commands, reason, kinds, step in _STEPS:
+        if error.code == reason and re.fullmatch(commands, command) and re.fullmatch(kinds, names.get("kind", "")):
+            words = {key: name if key == "text" else shell_words(name) for key, name in names.items()}
+            return f"{line}. {step.format_map(defaultdict(lambda: 'NAME', words))}"
+    steps = (step for words, step in _STEPS_OF_RUNTIME if command == "exec" and re.search(words, line))
+    return ". ".join([line, *islice(steps, 1)])

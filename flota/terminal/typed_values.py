@@ -6,28 +6,29 @@ Managers receive only numbers, so they refuse `--for 3000d` as '259200000s'. The
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+lazy from dataclasses import replace
 
+lazy from flota.client.errors import DAEMON_SAYS
 lazy from flota.specs.errors import BadValue
+lazy from flota.specs.messages.diagnostics import Diagnostic
 lazy from flota.specs.syntax.units import NANO, format_duration, parse_cpus, parse_duration, parse_size
 
-# A number or a quoted duration in the managers' "invalid FIELD VALUE: what is allowed".
-_REFUSED_VALUE = re.compile(r"(from daemon: invalid [^'\n]*? )('[0-9][\w.+-]*'|[0-9][0-9.e+-]*)(?=: )")
 # Values also occur inside an argument: --flag=5m, --route HOST,timeout=5m, --canary 10%:5m.
 _SEPARATORS = re.compile("[=,:]")
 
 
-def as_typed(message: str, arguments: Iterable[str]) -> str:
-    """Return `message` with each refused value replaced by its spelling in `arguments`.
+def as_typed(error: Diagnostic, arguments: Iterable[str]) -> Diagnostic:
+    """Return the daemon's `error` with its refused value as `arguments` spell it.
 
-    A value is left unchanged if the arguments have no spelling of it, or several.
+    The value is left unchanged if the arguments have no spelling of it, or several.
     """
+    if (value := error.names.get("value")) is None or DAEMON_SAYS not in error.text:
+        return error
     words = {word for argument in arguments for word in _SEPARATORS.split(argument)}
-
-    def replace(match: re.Match[str]) -> str:
-        spellings = [word for word in words if match[2] in _quoted_forms(word)]
-        return f"{match[1]}{spellings[0]!r}" if len(spellings) == 1 and spellings[0] != match[2] else match[0]
-
-    return _REFUSED_VALUE.sub(replace, message)
+    spellings = [word for word in words if value in _quoted_forms(word)]
+    if len(spellings) != 1 or spellings[0] == value:
+        return error
+    return replace(error, text=error.text.replace(f" {value}: ", f" {spellings[0]!r}: ", 1))
 
 
 def _quoted_forms(word: str) -> Iterator[str]:

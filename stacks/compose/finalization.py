@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Severity
+from flota.specs.messages.diagnostics import setting
 from flota.specs.networks.network_options import ENCRYPTED_OPTION
 from flota.specs.services.hooks import HOOKS
 from flota.stacks.compose.dotenv import count_lines, layered, read_raw, read_variables
@@ -53,7 +54,8 @@ def finish(
     warnings: list[str] = []
     if not services:
         top.fail(
-            f"no service is enabled: all have profiles ({', '.join(sorted(disabled))}); choose some with --profile"
+            f"no service is enabled: all have profiles ({', '.join(sorted(disabled))}); "
+            + setting("choose some with --profile", "remove the profiles of those that should run")
         )
     location = top.of(tree, "services")
     for name, service in services.items():
@@ -243,7 +245,11 @@ def _drop_missing_dependencies(
             continue
         here = location.of(service, "depends_on").of(wanted, name)
         if name in written:
-            here.fail(f"no profile enables {name!r}: choose one with --profile ({', '.join(sorted(disabled))})")
+            here.fail(
+                f"no profile enables {name!r}: "
+                + setting("choose one with --profile", "remove its profiles")
+                + f" ({', '.join(sorted(disabled))})"
+            )
         yield here, name
         wanted.drop(name)
     if not wanted:

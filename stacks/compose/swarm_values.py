@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
-from flota.specs.findings import Finding, Severity
+from flota.specs.findings import DIFFERS_FROM_SWARM, Finding, Severity
 from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import layered, read_raw
 from flota.stacks.compose.interpolation import BadTemplate, Variables, references, signs_in, variables_in
@@ -23,7 +23,7 @@ _SWARM = "`docker stack deploy`"
 
 def compares_with_swarm(finding: str) -> bool:
     """Whether the finding is one of this module. Such a finding is no fault of the file."""
-    return Finding.of(finding).severity == Severity.NOTE and _SWARM in finding
+    return Finding.of(finding).code == DIFFERS_FROM_SWARM
 
 
 def note_interpreted(text: str, path: str, values: Mapping[str, str | None]) -> None:
@@ -34,7 +34,13 @@ def note_interpreted(text: str, path: str, values: Mapping[str, str | None]) -> 
         literal = read_raw(text, path)
         for names in _listed(name for name, value in plain.items() if literal.get(name) not in (None, value)):
             message = f"quotes, $ or comments are interpreted in {names}, unlike with {_SWARM}"
-            note(Place(path), message, Severity.NOTE, "for literal values, write env_file: [{path: FILE, format: raw}]")
+            note(
+                Place(path),
+                message,
+                Severity.NOTE,
+                "for literal values, write env_file: [{path: FILE, format: raw}]",
+                DIFFERS_FROM_SWARM,
+            )
 
 
 class DotenvUse:
@@ -62,7 +68,7 @@ class DotenvUse:
         for names in _listed(self._used):
             text = f".env sets {names}, but {_SWARM} would not read that file"
             remedy = "to ignore it, remove it, or give `stack deploy` the flag --env-file /dev/null"
-            note(next(iter(self._used.values())), text, Severity.NOTE, remedy)
+            note(next(iter(self._used.values())), text, Severity.NOTE, remedy, DIFFERS_FROM_SWARM)
 
     def _visit(self, value: object, place: Place) -> None:
         if isinstance(value, Map):

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from flota.specs.errors import BadValue
+from flota.specs.messages.diagnostics import Wording
 from flota.stacks.errors import ComposeError
 
 
@@ -148,11 +149,11 @@ class SourceLocation:
         place = tree.place_of(key)  # type: ignore[arg-type]
         return SourceLocation(place, (*self.path, key))
 
-    def error(self, message: str, missing_path: str = "") -> ComposeError:
+    def error(self, message: Wording, missing_path: str = "") -> ComposeError:
         """An error about the value."""
         return ComposeError(message, self.place.file, self.place.line, key_path(self.path), missing_path)
 
-    def fail(self, message: str) -> NoReturn:
+    def fail(self, message: Wording) -> NoReturn:
         """Raise an error about the value."""
         raise self.error(message)
 

@@ -12,6 +12,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from flota.specs.errors import did_you_mean
+from flota.specs.messages.diagnostics import Diagnostic, Wording
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.ports import ALLOW
@@ -134,7 +136,7 @@ def _explained(tree: Map, error: Any) -> Iterable[ComposeError]:
     yield _error(tree, path, _message(error))
 
 
-def _error(tree: Map, path: list[str | int], message: str) -> ComposeError:
+def _error(tree: Map, path: list[str | int], message: Wording) -> ComposeError:
     place = place_at(tree, path)
     return ComposeError(message, place.file, place.line, key_path(path))
 
@@ -157,11 +159,22 @@ def _unknown_key(path: list[str | int], key: str, error: Any) -> str:
     return f"the key is not known here{did_you_mean(key, known) or few}"
 
 
-def _message(error: Any) -> str:
+def _wrong_type(error: Any) -> Diagnostic:
+    needed, value = _types(error.validator_value), error.instance
+    text = f"{needed} is needed, not {_shown(value)}"
+    if needed.endswith("a list") and isinstance(value, str) and repr(value) in text:
+        return Diagnostic(text, Reason.NOT_A_LIST, {"text": repr(value)})
+    match list(error.absolute_path):
+        case [*_, str(key), int()] if needed == "a text" and isinstance(value, Map):
+            return Diagnostic(text, Reason.NOT_A_TEXT, {"kind": key})
+    return Diagnostic(text)
+
+
+def _message(error: Any) -> Wording:
     violated = error.schema if isinstance(error.schema, Mapping) else {}
     match error.validator:
         case "type":
-            return f"{_types(error.validator_value)} is needed, not {_shown(error.instance)}"
+            return _wrong_type(error)
         case "enum":
             allowed = [str(each) for each in error.validator_value]
             hint = did_you_mean(error.instance, allowed) if isinstance(error.instance, str) else ""

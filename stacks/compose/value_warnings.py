@@ -31,11 +31,13 @@ def collecting() -> Iterator[dict[str, None]]:
         _collected.reset(token)
 
 
-def note(at: Place | SourceLocation, text: str, severity: Severity = Severity.WARNING, remedy: str = "") -> None:
+def note(
+    at: Place | SourceLocation, text: str, severity: Severity = Severity.WARNING, remedy: str = "", code: str = ""
+) -> None:
     """Add a warning about the value at this place."""
     notes = _collected.get()
     if notes is not None:
-        notes[finding_at(at, text, severity, remedy)] = None
+        notes[finding_at(at, text, severity, remedy).but(code=code)] = None
 
 
 def finding_at(

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from flota.specs.constraints import FORMS
 from flota.specs.errors import SpecError
+from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.stacks.compose.tree import Items, Map, Normalized, SourceLocation, text_of
@@ -145,13 +146,11 @@ def _explained(error: SpecError, tree: Map, location: SourceLocation, table: Tab
     path = [next(indexes) if key == "*" else key for key in keys.split(".") if key]
     written, here = _descend(tree, location, _mount_path(tree, [*path, *rest]))
     form = words(error) if callable(words) else "" if rest and words and not _covers_nested(words) else words
-    if not form:
-        form = "{value!r}: {allowed}" if error.allowed else "{message}"
     value = written.written if isinstance(written, Normalized) else error.value
+    if not form:
+        return here.error(f"{value!r}: " + error.rule if error.allowed else diagnostic_of(error))
     shown = value if isinstance(written, Map | Items | Normalized) else text_of(written)
-    return here.error(
-        form.format(value=value, allowed=error.allowed, written=shown, key=here.path[-1], message=str(error))
-    )
+    return here.error(form.format(value=value, allowed=error.allowed, written=shown, key=here.path[-1]))
 
 
 def _mount_path(tree: Map, path: list[str | int]) -> list[str | int]:

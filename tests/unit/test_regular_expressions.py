@@ -23,7 +23,6 @@ LIMIT = 1.0
 # Modules whose expressions may be quadratic, and what they read. They are tried only on short texts.
 SHORT_INPUT = {
     "restic.preparation": "an error of restic",
-    "terminal.typed_values": "an error of a manager, which fits into a gRPC status",
     "error_reasons": "the last 2,000 characters of an error",
     "terminal.next_steps": "an error, on the command line of the user who caused it",
     "foreign_firewalls": "a rule of the node's own firewall",

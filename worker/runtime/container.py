@@ -8,6 +8,7 @@ from enum import Enum, auto
 from pathlib import Path
 
 from flota.overlay import Sandbox
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.messages.status_phrases import NON_ZERO_EXIT, OOM_AT_LIMIT, OOM_ON_NODE
 from flota.v1.containers_pb2 import HostOptions
@@ -31,7 +32,7 @@ class BadContainer(ContainerError):
 class BadProgram(BadContainer):
     """The container's program cannot be executed. `problem` says why, without the program's name."""
 
-    def __init__(self, message: str, problem: str, *, is_missing: bool = False, is_certain: bool = True) -> None:
+    def __init__(self, message: Wording, problem: str, *, is_missing: bool = False, is_certain: bool = True) -> None:
         super().__init__(message)
         # False if only a start can tell.
         self.is_certain = is_certain

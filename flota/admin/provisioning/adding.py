@@ -19,7 +19,7 @@ from flota.admin.provisioning.rights import require_admin
 from flota.admin.provisioning.ssh import Machine, MachineFailed, connected
 from flota.admin.upgrade.packages import PackageFile, package_folder
 from flota.client import lookup
-from flota.client.errors import ClientError
+from flota.client.errors import ClientError, Lines
 from flota.client.nodes import change
 from flota.client.reconnect import until_answered
 from flota.client.session import Session, connect, failure_of
@@ -142,7 +142,7 @@ def _blocked(candidates: Sequence[Candidate], nodes: Sequence[Node]) -> list[Can
     return [one for one in outside if checks.blocked_managers(one.facts, one.is_manager, _managers(nodes))]
 
 
-def _refuse(obstacles: Sequence[str]) -> None:
+def _refuse(obstacles: Sequence[Lines]) -> None:
     if obstacles:
         fail_with([*obstacles, "no machine was changed"])
 
@@ -182,7 +182,7 @@ async def check(
     wanted: Wanted,
 ) -> None:
     """Check the machines and choose a package for each. Raises CommandFailed with the obstacles of all machines."""
-    managers, obstacles = _managers(nodes), []
+    managers, obstacles = _managers(nodes), list[Lines]()
     for number, candidate in enumerate(candidates):
         facts, destination = candidate.facts, candidate.machine.destination
         earlier = [(other.machine.destination, other.facts) for other in candidates[:number]]

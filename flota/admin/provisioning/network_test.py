@@ -22,7 +22,6 @@ from flota.admin.provisioning.ssh_destinations import DESTINATION_LABEL
 from flota.client.errors import InvalidInput
 from flota.client.reconnect import until_answered
 from flota.client.session import Session
-from flota.client.text.lines import multiline
 from flota.specs.networks.node_addresses import node_address
 from flota.specs.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, MANAGER_PORT, VOLUME_PORTS, VXLAN_PORT
 from flota.specs.networks.node_reach import (
@@ -258,7 +257,7 @@ async def needed_ports(session: Session, outsiders: Sequence[Outsider]) -> set[O
     return needed
 
 
-async def rules_for(closed: Collection[Opening], machines: Sequence[Machine]) -> str:
+async def rules_for(closed: Collection[Opening], machines: Sequence[Machine]) -> list[str]:
     """Return the instructions for opening the `closed` ports.
 
     To detect which firewall each node has, this also logs in to nodes that are not in `machines`.
@@ -273,7 +272,7 @@ async def rules_for(closed: Collection[Opening], machines: Sequence[Machine]) ->
     lines = [
         line for host in hosts for line in firewall_rules.instructions(host, closed, firewalls.get(host.destination))
     ]
-    return multiline(["a firewall keeps nodes apart. Add these rules as root, and run this command again.", *lines])
+    return ["a firewall keeps nodes apart. Add these rules as root, and run this command again.", *lines]
 
 
 async def _firewalls(machines: Sequence[Machine]) -> dict[str, list[str]]:

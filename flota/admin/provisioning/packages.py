@@ -10,7 +10,6 @@ from flota.admin.provisioning import checks
 from flota.admin.provisioning.facts import Facts
 from flota.admin.upgrade.packages import NoSwarmPackage, PackageFile, own_package, swarm_package
 from flota.client.session import Session
-from flota.client.text.lines import multiline
 from flota.integrations.package_files import running_version
 from flota.terminal.failures import CommandFailed
 from flota.v1.objects_pb2 import Node
@@ -42,7 +41,7 @@ class Packages:
         may_stay = bool(facts.state) and not self._files
         try:
             if obstacles := list(checks.installation_obstacles(facts)):
-                raise CommandFailed(multiline(obstacles))
+                raise CommandFailed(obstacles)
             file = await self._choose(facts)
         except CommandFailed:
             if may_stay:

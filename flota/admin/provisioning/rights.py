@@ -2,8 +2,8 @@
 
 from flota.client.errors import Forbidden
 from flota.client.session import Session
-from flota.client.text.lines import error_line
 from flota.rpc.auth.rights import role_word
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.specs.messages.error_reasons import Reason
 from flota.v1.users_pb2 import GetCallerRequest, UserRole
 
@@ -14,4 +14,4 @@ async def require_admin(session: Session, command: str) -> None:
         user = (await session.users.GetCaller(GetCallerRequest())).user
         if user.role != UserRole.USER_ROLE_ADMIN:
             message = f"user {user.name} is {role_word(user.role)}: {command} needs the role admin"
-            raise Forbidden(error_line(message, Reason.ROLE_NEEDED, {}))
+            raise Forbidden(Diagnostic(message, Reason.ROLE_NEEDED))

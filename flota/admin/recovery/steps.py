@@ -11,7 +11,6 @@ from flota.admin.recovery.backup_selection import full_name, is_needed, unrestor
 from flota.admin.recovery.target_contents import repository
 from flota.client.session import Session
 from flota.client.text.formatting import since
-from flota.client.text.lines import multiline
 from flota.client.watch import Selector, View, watch_until
 from flota.integrations.restic.access import ResticError
 from flota.integrations.restic.streams import fetch_stream
@@ -31,7 +30,7 @@ def fail(failures: Sequence[str]) -> NoReturn:
     """End the command, and leave the recovery unfinished."""
     lines = [f"  {failure}" for failure in failures]
     raise CommandFailed(
-        multiline(["the recovery is incomplete:", *lines, "Remove the causes, and continue with `flota recover`."])
+        ["the recovery is incomplete:", *lines, "Remove the causes, and continue with `flota recover`."]
     )
 
 

@@ -17,9 +17,8 @@ from flota.admin.take_over.machine import RealMachine
 from flota.admin.take_over.plan import Plan, constrain_services, make_plan, mark_services, stop_command
 from flota.admin.take_over.review import review
 from flota.admin.take_over.survey import survey
-from flota.client.errors import ClientError
+from flota.client.errors import NotConverged
 from flota.client.stacks.reporting import Options
-from flota.client.text.lines import FailureReport
 from flota.client.waiting import Display
 from flota.specs.findings import (
     DATA_FOLDER_NOT_COPIED,
@@ -151,8 +150,8 @@ async def _execute(machine: RealMachine) -> None:
         if journal.phase is Phase.COPYING:
             _report_return(machine.project, journal)
             # The advice is about a stack that has been removed.
-            if isinstance(error, ClientError) and error.report is not None:
-                raise CommandFailed(FailureReport(error.report.reason, error.report.log)) from None
+            if isinstance(error, NotConverged):
+                raise CommandFailed(error.diagnostic, log=error.log) from None
             raise
         # The ways on come last, where the user looks for them.
         status = INTERRUPTED if isinstance(error, asyncio.CancelledError) else failures.report(error)

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from flota.admin.packaging import sources
 from flota.admin.upgrade.plan import Snapshot, in_order, name_of
-from flota.client.text.lines import multiline
+from flota.client.errors import Lines
 from flota.integrations.package_files import NOT_PACKAGED
 from flota.specs.features import OLDEST_COMMIT, OLDEST_LEVEL, OLDEST_RELEASE, is_too_old, level_of
 from flota.specs.messages.command_lines import shell_words
@@ -16,7 +16,7 @@ class Gap(NamedTuple):
     """Why the swarm cannot go to a version in one step: in a few words, and with the commands that lead there."""
 
     summary: str
-    refusal: str
+    refusal: Lines
 
 
 def gap_to(version: str, snapshot: Snapshot, flags: str) -> Gap | None:
@@ -39,7 +39,7 @@ def gap_to(version: str, snapshot: Snapshot, flags: str) -> Gap | None:
     return None
 
 
-def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> str:
+def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> list[str]:
     errors = {node_id: release.error for node_id, release in snapshot.releases.items()}
     by_hand = ", ".join(name_of(node) for node in in_order(snapshot.nodes) if errors.get(node.id) == NOT_PACKAGED)
     packaged = [release for release in snapshot.releases.values() if not release.error]
@@ -58,15 +58,13 @@ def _both_ways(version: str, old: list[str], snapshot: Snapshot, flags: str) -> 
             f"Ten minutes after the last manager, install {version} in the same way.",
         ]
         at_once += [f"Then install {version} on {by_hand}, workers first:", *_install_by_hand("COMMIT")]
-    return multiline(
-        [
-            f"nothing was changed: flota {version} cannot run beside {', '.join(old)}",
-            *rolling,
-            "Or upgrade all nodes at once, with an outage. Stop every node, managers first:",
-            "  systemctl stop flota-handover flota",
-            *at_once,
-        ]
-    )
+    return [
+        f"nothing was changed: flota {version} cannot run beside {', '.join(old)}",
+        *rolling,
+        "Or upgrade all nodes at once, with an outage. Stop every node, managers first:",
+        "  systemctl stop flota-handover flota",
+        *at_once,
+    ]
 
 
 def _upgrade_to_oldest(releases: list[NodeRelease], flags: str) -> list[str]:

@@ -12,6 +12,7 @@ from flota.admin.packaging.libraries import PROCESSORS
 from flota.admin.packaging.versions import build_version, is_build_of, is_newer, own_version, release_of
 from flota.admin.upgrade.plan import Snapshot, hindrance, in_order, is_done, name_of, offered
 from flota.admin.upgrade.release_gap import gap_to
+from flota.client.errors import Lines
 from flota.integrations.package_files import running_version
 from flota.terminal.failures import CommandFailed
 from flota.v1.objects_pb2 import Node
@@ -31,7 +32,7 @@ class Target:
     # Why a node cannot be upgraded, or "", by node id.
     hindrances: Mapping[str, str]
     # Why the command must change nothing, or "".
-    refusal: str = ""
+    refusal: Lines = ""
 
 
 def choose(snapshot: Snapshot, asked: str, packages: Sequence[Package], flags: str) -> Target:

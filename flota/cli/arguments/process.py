@@ -7,9 +7,9 @@ from typing import Any, BinaryIO
 import click
 
 from flota.cli.arguments.options import all_of
-from flota.client.text.lines import error_line
 from flota.terminal.failures import BadFlag
 lazy from flota.cli.arguments.environment import read_environment
+lazy from flota.specs.messages.diagnostics import Diagnostic
 lazy from flota.specs.messages.error_reasons import Reason
 lazy from flota.v1.control_pb2 import ProcessOptions
 
@@ -44,5 +44,5 @@ def read_command(words: Sequence[str], *, required: bool = True) -> Sequence[str
     """The words after the name of the task or service, without a leading `--`. Raises BadFlag."""
     command = words[1:] if words and words[0] == "--" else words
     if required and not command:
-        raise BadFlag(error_line("no command: say what to run in the task", Reason.NO_COMMAND, {}))
+        raise BadFlag(Diagnostic("no command: say what to run in the task", Reason.NO_COMMAND))
     return command

@@ -13,7 +13,6 @@ from flota.cli.commands.backup import replacing
 from flota.cli.commands.backup_target import server_keys_option
 from flota.cli.groups import Command
 from flota.cli.volumes import backups
-from flota.client.text.lines import multiline
 from flota.terminal.content import read_limited
 from flota.terminal.failures import BadFlag, CommandFailed, require_linux
 from flota.terminal.output.tables import Column, print_rows
@@ -146,4 +145,4 @@ def contents(url: str, form: str | None, filters: Filters, quiet: bool, **files:
     if found.unreadable:
         errors.append(f"the swarm's {unreadable_text(found.unreadable)}")
     if errors:
-        raise CommandFailed(multiline(errors))
+        raise CommandFailed(errors)

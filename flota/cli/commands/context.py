@@ -230,7 +230,7 @@ def rm(names: tuple[str, ...], force: bool) -> None:
                 raise CommandFailed(f"context {name} is in use: use another one first, or give --force")
             contexts.remove(name)
         except ClientError as error:
-            failures.append(error.line)
+            failures.append(error.lines)
         else:
             echo(name)
     fail_with(failures)

@@ -9,9 +9,8 @@ from flota.cli import completion
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each, uses_of
-from flota.client.errors import ClientError, Missing, status_of
+from flota.client.errors import ClientError, Missing, not_found, status_of
 from flota.client.names import suggestion_from
-from flota.client.text.lines import not_found
 from flota.terminal.session import Session, reads, with_session
 lazy from flota.specs.docker_api.go_json import IMAGE_CONFIG, read_json
 lazy from flota.specs.docker_api.values import iso_time

@@ -13,9 +13,9 @@ from flota.cli.batch import for_each
 from flota.cli.groups import Command
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
+from flota.client.errors import not_found
 from flota.client.names import suggestion_from
 from flota.client.text.formatting import since
-from flota.client.text.lines import multiline, not_found
 from flota.specs.docker_api.filters import passes
 from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.screen import echo
@@ -143,7 +143,7 @@ async def rm(session: Session, images: tuple[str, ...], force: bool) -> None:
     """Untag images, and remove those that have no tag left."""
     session.require_one_node()
 
-    async def remove(reference: str) -> str:
+    async def remove(reference: str) -> list[str]:
         try:
             answer = await session.agent.RemoveImage(RemoveImageRequest(reference=reference, force=force))
         except grpc.aio.AioRpcError as error:
@@ -151,8 +151,6 @@ async def rm(session: Session, images: tuple[str, ...], force: bool) -> None:
                 near = await suggestion_from(session, reference, "image")
                 raise CommandFailed(not_found("image", reference, near)) from None
             raise
-        return multiline(
-            [*(f"Untagged: {each}" for each in answer.untagged), *(f"Deleted: {each}" for each in answer.deleted)]
-        )
+        return [*(f"Untagged: {each}" for each in answer.untagged), *(f"Deleted: {each}" for each in answer.deleted)]
 
     await for_each(session, images, remove)

@@ -9,9 +9,8 @@ from flota.cli.arguments.log_options import LogFlags, log_options
 from flota.cli.groups import Command
 from flota.cli.streams.log_actions import purge_logs, show_logs
 from flota.client import lookup
-from flota.client.errors import Missing, status_of
+from flota.client.errors import Missing, not_found, status_of
 from flota.client.names import suggestion_from
-from flota.client.text.lines import not_found
 from flota.terminal.session import Session, with_session
 lazy from flota.client.logs import select_by_name
 lazy from flota.v1.control_pb2 import ListServicesRequest

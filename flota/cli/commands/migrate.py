@@ -12,7 +12,6 @@ from flota.cli.groups import Command
 from flota.client.retry import retry_on_conflict
 from flota.client.session import failure_of
 from flota.client.text.formatting import suggestion
-from flota.client.text.lines import multiline
 from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.screen import echo
 from flota.terminal.session import Session, with_session
@@ -103,7 +102,7 @@ async def migrate(
     if form:
         print_data({"steps": list(map(_step_data, made.steps)), "notes": list(made.notes)}, form)
     else:
-        echo(multiline(_lines(made)))
+        echo(*_lines(made))
     if apply and made.blocked:
         count = f"{len(made.blocked)} of {len(made.steps)}"
         raise CommandFailed(f"nothing was created: {count} objects cannot be copied; leave one out with --skip NAME")
@@ -271,7 +270,7 @@ def _print_commands(plan: MigrationPlan, *, is_applied: bool) -> None:
         echo("Run the following steps only after --apply: they stop services in Docker that flota does not have yet.")
     for names, lines in scripts({step.name: step.hold for step in plan.steps if step.commands}):
         head = f"To start service{'s' if names[1:] else ''} {', '.join(names)}, run in this order:"
-        echo(multiline([head, *(f"    {line}" for line in lines)]))
+        echo(*[head, *(f"    {line}" for line in lines)])
 
 
 async def _make(session: Session, plan: MigrationPlan) -> None:

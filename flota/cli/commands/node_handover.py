@@ -4,7 +4,6 @@ import click
 
 from flota.cli.groups import Command
 from flota.client.errors import status_of
-from flota.client.text.lines import multiline
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.screen import echo
 from flota.terminal.session import Session, with_session
@@ -45,12 +44,10 @@ async def handover(session: Session, limit: str, cancel: bool) -> None:
     echo(f"{done.containers} containers were stopped{here}.")
 
 
-def _unfinished(session: Session, error: Exception) -> str:
+def _unfinished(session: Session, error: Exception) -> list[str]:
     """Describe the node after its worker has ended. The announcement is a file, which a new worker finds."""
-    return multiline(
-        [
-            f"the handover is unfinished, and containers may still run here: {session.failure(error)}",
-            "If the handover had begun, the node takes no tasks until its next boot, even if flota restarts.",
-            "To finish it: flota node handover; to take tasks again: flota node handover --cancel",
-        ]
-    )
+    return [
+        f"the handover is unfinished, and containers may still run here: {session.failure(error)}",
+        "If the handover had begun, the node takes no tasks until its next boot, even if flota restarts.",
+        "To finish it: flota node handover; to take tasks again: flota node handover --cancel",
+    ]

@@ -6,7 +6,6 @@ from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.client import lookup
-from flota.client.text.lines import multiline
 from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.screen import echo
 from flota.terminal.session import Session, with_session
@@ -75,7 +74,7 @@ async def reboot(
         request = RebootNodesRequest(node_ids=ids, timeout=duration_message(limit), skip_refused=needed)
         answer = await session.control.RebootNodes(request)
         if detach:
-            echo(multiline(map(node_name, chosen)))
+            echo(*map(node_name, chosen))
         else:
             await follow_reboots(session, chosen, answer.requests, limit / NANO)
     if left_out:

@@ -44,4 +44,4 @@ async def explain(session: Session, service: str, history: bool, nodes: bool, fo
     if form:
         print_data(explanation_data(answer, names, history, nodes, git, refusals), form)
     else:
-        echo(explanation(answer, names, history, nodes, git, refusals))
+        echo(*explanation(answer, names, history, nodes, git, refusals))

@@ -39,7 +39,7 @@ async def inspect(session: Session, services: tuple[str, ...], form: str | None,
     names = {network.id: network.spec.annotations.name for network in networks.networks}
     updated = {status.service_id: status.updated_tasks for status in answer.statuses}
 
-    def lines(service: Service) -> str:
+    def lines(service: Service) -> list[str]:
         return pretty_service(service, names, updated.get(service.id, 0))
 
     await inspect_each(session, "service", services, lookup.service, docker_api.service, form, lines)

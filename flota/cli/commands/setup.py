@@ -7,7 +7,6 @@ from pathlib import Path
 import click
 
 from flota.cli.groups import Command
-from flota.client.text.lines import multiline
 from flota.specs.messages.command_lines import shell_words
 from flota.terminal.failures import BadFlag, CommandFailed, require_linux
 from flota.terminal.output.screen import echo
@@ -142,12 +141,12 @@ def _refuse_old_daemon(program: Path) -> None:
             f"If the other nodes run {OLDEST_RELEASE} or later already, stop only this one.",
             "  systemctl stop flota-handover flota",
         ]
-        raise CommandFailed(multiline(lines))
+        raise CommandFailed(lines)
 
 
 def _failure(message: str, hint: str) -> CommandFailed:
     """Add the hint only on a terminal, because scripts may run the command that ends the message."""
-    return CommandFailed(multiline([message, hint]) if hint and sys.stderr.isatty() else message)
+    return CommandFailed([message, hint] if hint and sys.stderr.isatty() else message)
 
 
 def _systemctl(*words: str) -> None:

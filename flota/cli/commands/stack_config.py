@@ -7,6 +7,7 @@ from flota.cli.groups import Command
 from flota.cli.stack.project import file_options, load_project
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.screen import echo
+lazy from flota.specs.messages.diagnostics import diagnostic_of
 lazy from flota.stacks.compose.swarm_values import compares_with_swarm
 lazy from flota.stacks.compose.writing import to_yaml
 lazy from flota.stacks.errors import ComposeError
@@ -39,7 +40,7 @@ def config(
         try:
             warnings = translate(project, project.name or "stack", preview=True).warnings
         except ComposeError as error:
-            raise CommandFailed(str(error)) from None
+            raise CommandFailed(diagnostic_of(error)) from None
     print_compose(to_yaml(project.tree, escape=not skip_interpolation), form)
     for warning in warnings:
         if not compares_with_swarm(warning):

@@ -1,7 +1,6 @@
 """`flota stack lint`."""
 
 import os
-import re
 
 import click
 
@@ -10,18 +9,18 @@ from flota.cli.groups import Command
 from flota.cli.stack.project import file_options, project_of, read_sources
 from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.screen import echo
+lazy from flota.specs.findings import Finding
+lazy from flota.specs.messages.diagnostics import diagnostic_of
 lazy from flota.stacks.compose.limits import OverLimit, limited
 lazy from flota.stacks.compose.loading import Source, documents_of, project_folder, read_filled, with_env_files
 lazy from flota.stacks.compose.swarm_values import compares_with_swarm
 lazy from flota.stacks.compose.validation import problems
 lazy from flota.stacks.errors import ComposeError
-lazy from flota.stacks.lint import RULES, Finding, find_all, oversized
+lazy from flota.stacks.lint import RULES, find_all, in_order, line_of, oversized
 lazy from flota.stacks.translation.stack import translate
 lazy from flota.terminal.output.objects import print_data
 
 FOUND = 1
-# FILE:LINE: MESSAGE
-_PLACED = re.compile(r"([^:]+):(\d+): (.*)")
 
 
 @click.command(
@@ -50,12 +49,12 @@ def lint(
         if rule not in known:
             raise BadFlag(f"invalid --ignore {rule!r}: the rules are {', '.join(sorted(known))}")
     paths, sources = read_sources(files)
-    found = [each for each in _found(paths, sources, env_files, profiles) if each.rule not in ignored]
+    found = [each for each in _found(paths, sources, env_files, profiles) if each.code not in ignored]
     if form is not None:
-        print_data([vars(each) for each in found], form)
+        print_data(list(map(_data, found)), form)
     else:
         for each in found:
-            echo(str(each))
+            echo(line_of(each))
     if found:
         raise click.exceptions.Exit(FOUND)
 
@@ -69,7 +68,7 @@ def _found(
     try:
         environment = with_env_files(os.environ, project_folder(paths[0]), env_files)
     except ComposeError as error:
-        raise CommandFailed(str(error)) from None
+        raise CommandFailed(diagnostic_of(error)) from None
     try:
         with limited():
             for source in documents_of(sources):
@@ -89,16 +88,26 @@ def _found(
         except ComposeError as error:
             errors.append(error)
     if errors:
-        return sorted(Finding(each.file, each.line, each.key, "error", each.message) for each in errors)
+        return in_order(
+            Finding(each.message, file=each.file, line=each.line, key=each.key, code="error") for each in errors
+        )
     warnings = [_of_warning(text, paths[0]) for text in stack.warnings if not compares_with_swarm(text)]
     return [*warnings, *oversized(project, stack), *find_all(project, documents)]
 
 
-def _of_warning(text: str, file: str) -> Finding:
-    """Convert a deploy warning to a finding. A warning without a FILE:LINE prefix is attributed to `file`."""
-    placed = _PLACED.fullmatch(text)
-    return (
-        Finding(placed[1], int(placed[2]), "", "ignored", placed[3])
-        if placed
-        else Finding(file, 0, "", "ignored", text)
-    )
+def _of_warning(warning: str, file: str) -> Finding:
+    """Convert a deploy's warning to a finding of the rule "ignored". One without a line is attributed to `file`."""
+    known = Finding.of(warning)
+    if known.file and known.line:
+        return Finding(str(known.but(file="")), file=known.file, line=known.line, code="ignored")
+    return Finding(str(known), file=file, code="ignored")
+
+
+def _data(finding: Finding) -> dict[str, object]:
+    return {
+        "file": finding.file,
+        "line": finding.line,
+        "key": finding.key,
+        "rule": finding.code,
+        "message": finding.text,
+    }

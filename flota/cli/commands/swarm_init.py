@@ -89,7 +89,7 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
         "",
     )
     if answer.unlock_key:
-        echo(unlock_words(answer.unlock_key))
+        echo(*unlock_words(answer.unlock_key))
 
 
 def _check(flags: dict[str, Any]) -> None:

@@ -65,7 +65,7 @@ async def unlock_key(session: Session, rotate: bool, quiet: bool, form: str | No
     if form:
         print_data({"UnlockKey": key}, form)
     else:
-        echo(key if quiet else unlock_words(key))
+        echo(*[key] if quiet else unlock_words(key))
     if rotate:
         await _warn_of_absent_managers(session)
 

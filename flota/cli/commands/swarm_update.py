@@ -72,7 +72,7 @@ async def update(session: Session, /, **flags: Any) -> None:
         session.warn("traffic between nodes stays encrypted; to end that: flota swarm update --node-tunnels required")
     if flags["autolock"]:
         key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key
-        echo(unlock_words(key))
+        echo(*unlock_words(key))
     if subnets is not None:
         await report_renumbering(session, updated, before)
 

@@ -27,5 +27,5 @@ async def kill(session: Session, tasks: tuple[str, ...], signal: str) -> None:
             await session.tasks.SignalTask(SignalTaskRequest(task=task, signal=signal))
             echo(task)
         except grpc.aio.AioRpcError as error:
-            failures.append(failure_of(error, session.host).line)
+            failures.append(failure_of(error, session.host).lines)
     fail_with(failures)

@@ -11,7 +11,6 @@ import click
 
 from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
-from flota.client.text.lines import multiline
 from flota.specs.messages.command_lines import shell_words
 from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.screen import echo
@@ -188,7 +187,7 @@ def _explaining_stops(
         release = snapshot.releases.get(stop.node.id, NodeRelease())
         from_file = has_sent or any(kept.version == version for kept in release.packages)
         again = f"flota upgrade --to {shell_words(version)}" if has_sent or is_named else "flota upgrade"
-        echo(_rollback_instructions(name_of(stop.node), release, from_file, again, backup), err=True)
+        echo(*_rollback_instructions(name_of(stop.node), release, from_file, again, backup), err=True)
         raise
     except asyncio.CancelledError:
         echo("A node that has started upgrading continues by itself; run the same command to resume.", err=True)
@@ -247,18 +246,16 @@ def _new_backup(target: str) -> Path:
     return folder / f"{datetime.now().astimezone():%Y-%m-%d-%H%M%S}-before-{target}"
 
 
-def _rollback_instructions(node: str, release: NodeRelease, from_file: bool, again: str, backup: Path) -> str:
+def _rollback_instructions(node: str, release: NodeRelease, from_file: bool, again: str, backup: Path) -> list[str]:
     """Return the instructions for a stopped upgrade. With `from_file`, the node kept its former release as a file."""
     former = release.running
     kept = f"/var/lib/flota/upgrade/packages/flota_{shell_words(former)}_{shell_words(release.architecture)}.deb"
     package = kept if from_file else f"flota={shell_words(former)}"
-    return multiline(
-        (
-            "The remaining nodes are unchanged, and containers keep running.",
-            f"  Look, on {node}:     journalctl -u flota -u flota-upgrade; cat /var/lib/flota/upgrade/log",
-            f"  Go on:            {again}",
-            f"  Go back, on {node}:  apt install --allow-downgrades {package}",
-            f"  Go back, all:     flota upgrade --to {shell_words(former)}",
-            f"  Backup:           {os.path.abspath(backup)}",
-        )
-    )
+    return [
+        "The remaining nodes are unchanged, and containers keep running.",
+        f"  Look, on {node}:     journalctl -u flota -u flota-upgrade; cat /var/lib/flota/upgrade/log",
+        f"  Go on:            {again}",
+        f"  Go back, on {node}:  apt install --allow-downgrades {package}",
+        f"  Go back, all:     flota upgrade --to {shell_words(former)}",
+        f"  Backup:           {os.path.abspath(backup)}",
+    ]

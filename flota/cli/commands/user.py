@@ -20,7 +20,6 @@ from flota.cli.arguments.options import format_option, quiet_option, row_filter_
 from flota.cli.groups import Command, Group, Lazy
 from flota.client.connection.addresses import TCP, address_of, machines_of
 from flota.client.files import read_file
-from flota.client.text.lines import multiline
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.stacks.stack_names import covers, is_prefix
@@ -217,7 +216,7 @@ async def create(
         echo(f"The password of {place / 'browser.p12'} is {password}")
     if key:
         # On standard error: scripts read only the directory, from standard output.
-        echo(docker_context(name, place, (await session.info()).docker_address), err=True)
+        echo(*docker_context(name, place, (await session.info()).docker_address), err=True)
 
 
 @click.command(cls=Command, examples=["flota user credentials deploy"])
@@ -250,14 +249,14 @@ def _end(user: User) -> str:
     return "invited" if user.invitation.expires_at.seconds > wall_time() else "no certificate"
 
 
-def docker_context(name: str, place: Path, address: str) -> str:
+def docker_context(name: str, place: Path, address: str) -> list[str]:
     """The command that points the user's Docker CLI at this machine. `address` is empty if the API is disabled."""
     missing = ""
     if not address:
         address, missing = "MANAGER:2376", " (on managers with flota daemon --docker-listen 0.0.0.0:2376)"
     files = [f"{word}={place.absolute() / f'{word}.pem'}" for word in ("ca", "cert", "key")]
     endpoint = shell_words(join_fields([f"host=tcp://{address}", *files]))
-    return multiline([f"For docker{missing}:", f"  docker context create {shell_words(name)} --docker {endpoint}"])
+    return [f"For docker{missing}:", f"  docker context create {shell_words(name)} --docker {endpoint}"]
 
 
 def _for_browser(name: str, certificate: bytes, key: bytes, password: str) -> bytes:

@@ -4,7 +4,6 @@ import click
 
 from flota.cli import completion
 from flota.cli.groups import Command
-from flota.client.text.lines import multiline
 from flota.specs.access.delegations import described, removal_effects
 from flota.terminal.failures import BadFlag
 from flota.terminal.output.screen import echo
@@ -51,7 +50,7 @@ async def transfer(session: Session, name: str, successor: str) -> None:
     They then run with the rights of USER. Anyone who can push to a followed repository gets those rights, so choose a
     user who has no more rights than the stack needs.
     """
-    echo(multiline(await _transfer(session, name, successor)) or f"{name} owns nothing that can be transferred")
+    echo(*await _transfer(session, name, successor) or [f"{name} owns nothing that can be transferred"])
 
 
 async def _transfer(session: Session, name: str, successor: str) -> list[str]:

@@ -13,9 +13,8 @@ from flota.cli.inspection import inspect_each
 from flota.cli.volumes import homes as volume_homes
 from flota.cli.volumes.options import node_option
 from flota.client import lookup
-from flota.client.errors import Missing
+from flota.client.errors import Missing, not_found
 from flota.client.text.formatting import labels_text, natural, suggestion
-from flota.client.text.lines import not_found
 from flota.specs.docker_api.filters import Table
 from flota.terminal.failures import BadFlag
 from flota.terminal.output.screen import echo

@@ -79,7 +79,7 @@ async def prune(
             answer = await volumes.prune(session, target, request)
         except grpc.aio.AioRpcError as error:
             # Continue with the other nodes.
-            failures.append(failure_of(error, session.host).line)
+            failures.append(failure_of(error, session.host).lines)
             continue
         for name in answer.names:
             echo(name)

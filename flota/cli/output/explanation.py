@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Mapping, Sequence
 
 from flota.client.text.formatting import since
-from flota.client.text.lines import multiline
 from flota.client.text.rollout import release_facts
 from flota.client.text.summaries import mode_words
 from flota.specs.docker_api.values import word
@@ -31,7 +30,7 @@ def explanation(
     nodes: bool,
     git: str = "",
     refusals: ListRefusalsResponse | None = None,
-) -> str:
+) -> list[str]:
     """Return the whole report. `names` maps node IDs to hostnames; `git` describes the stack's git branch."""
     tasks = task_names(each.task for each in answer.tasks)
     lines = [*_service(answer.service), *_decisions(answer.service.decisions, tasks)]
@@ -50,7 +49,7 @@ def explanation(
     lines += _scores(answer.nodes, _MAX_NODES if nodes else _BEST_NODES)
     if nodes:
         lines += ["", "one more task:", *_verdicts(answer.nodes, answer.nodes_left_out)]
-    return multiline(lines)
+    return lines
 
 
 def explanation_data(

@@ -4,10 +4,9 @@ Names and order are Docker's, so that scripts which grep for `State:` work.
 """
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from flota.client.text.lines import multiline
 from flota.terminal.output.screen import Escaped
 
 _WIDTH = 24
@@ -56,5 +55,5 @@ class Lines:
             self.title(name, depth)
             self._lines += [f"{' ' * (depth + 1)}{value}" for value in found]
 
-    def __str__(self) -> str:
-        return multiline(self._lines)
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._lines)

@@ -11,7 +11,7 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodePressure, NodeState
 
 
-def pretty_node(node: Node) -> str:
+def pretty_node(node: Node) -> list[str]:
     lines, description = Lines(), node.description
     lines.field("ID", node.id)
     lines.some("Name", node.spec.annotations.name)
@@ -77,4 +77,4 @@ def pretty_node(node: Node) -> str:
         lines.content(tls.trust_root.decode(errors="replace"))
         lines.field("Issuer Subject", base64.b64encode(tls.issuer_subject).decode(), 1)
         lines.field("Issuer Public Key", base64.b64encode(tls.issuer_public_key).decode(), 1)
-    return str(lines)
+    return list(lines)

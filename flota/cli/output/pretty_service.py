@@ -30,7 +30,7 @@ from flota.v1.types_pb2 import (
 _DONE = (UpdateStatus.STATE_COMPLETED, UpdateStatus.STATE_ROLLBACK_COMPLETED)
 
 
-def pretty_service(service: Service, networks: Mapping[str, str], updated: int = 0) -> str:
+def pretty_service(service: Service, networks: Mapping[str, str], updated: int = 0) -> list[str]:
     """Format a service. `networks` maps IDs to names; `updated` is the number of tasks with the current spec."""
     spec, lines = service.spec, Lines()
     lines.field("ID", service.id)
@@ -78,7 +78,7 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
     _ports(lines, service)
     if spec.task.container.healthcheck.ListFields():
         _section(lines, spec, "Healthcheck")
-    return str(lines)
+    return list(lines)
 
 
 def _section(lines: Lines, spec: ServiceSpec, title: str) -> None:

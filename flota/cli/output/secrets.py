@@ -39,7 +39,7 @@ def _row(obj: Secret | Config, with_driver: bool) -> dict[str, str]:
     }
 
 
-def pretty_file(obj: Secret | Config, uses: Iterable[str] = ()) -> str:
+def pretty_file(obj: Secret | Config, uses: Iterable[str] = ()) -> list[str]:
     """Format a secret or config for --pretty. A config's data comes last; a secret's data cannot be read back."""
     lines = Lines()
     lines.field("ID", obj.id)
@@ -52,4 +52,4 @@ def pretty_file(obj: Secret | Config, uses: Iterable[str] = ()) -> str:
     if isinstance(obj, Config):
         lines.title("Data")
         lines.content(obj.spec.data.decode(errors="replace"))
-    return str(lines)
+    return list(lines)

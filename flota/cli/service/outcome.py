@@ -11,7 +11,6 @@ lazy import grpc
 from flota.client.errors import NotConverged
 from flota.client.services import send_update, set_spec
 from flota.client.session import failure_of
-from flota.client.text.lines import multiline
 from flota.specs.messages.command_lines import shell_words
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.screen import echo
@@ -99,7 +98,7 @@ class FollowOptions(NamedTuple):
 
         ids = [service.id for service in grown]
         if messages := await shortfalls(session, ids, is_added, stall_timeout=self.stall_timeout, warns_of_ports=True):
-            raise NotConverged(multiline([*messages, *(line for service in grown for line in updates.advice(service))]))
+            raise NotConverged([*messages, *(line for service in grown for line in updates.advice(service))])
 
     async def history(self, session: Session, *service_ids: str) -> list[Task]:
         """Return the tasks that exist before a change, so that their failures can be ignored. Empty with --detach."""

@@ -31,7 +31,7 @@ def _apply_rule[T, R](text: str, rule: Callable[[T], R], value: T) -> R:
     try:
         return rule(value)
     except SpecError as error:
-        raise BadValue(text, error.allowed) from None
+        raise BadValue(text, error.rule) from None
 
 
 def strict_key_value(text: str) -> tuple[str, str]:

@@ -16,6 +16,7 @@ from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.screen import echo
 lazy from flota.base.files import path_checks
 lazy from flota.specs.errors import BadValue
+lazy from flota.specs.messages.diagnostics import diagnostic_of
 lazy from flota.stacks.compose.loading import Project, Source, load, project_folder, read_source
 lazy from flota.stacks.errors import ComposeError
 lazy from flota.stacks.model import Stack
@@ -63,7 +64,7 @@ def read_sources(files: Sequence[str]) -> tuple[list[str], list[Source]]:
     try:
         return paths, [Source("-", _standard_input()) if path == "-" else read_source(path) for path in paths]
     except ComposeError as error:
-        raise CommandFailed(str(error)) from None
+        raise CommandFailed(diagnostic_of(error)) from None
 
 
 def project_of(
@@ -94,7 +95,7 @@ def load_project(
     try:
         return project_of(paths, sources, env_files, profiles, with_variables=with_variables)
     except ComposeError as error:
-        raise CommandFailed(str(error)) from None
+        raise CommandFailed(diagnostic_of(error)) from None
 
 
 def load_stack(
@@ -140,7 +141,7 @@ def load_stack(
             stack.source = source_of(sources, project_folder(paths[0]), profiles, project, stack)
         return stack
     except ComposeError as error:
-        raise CommandFailed(str(error)) from None
+        raise CommandFailed(diagnostic_of(error)) from None
     except BadValue as error:
         raise BadFlag(error.of("stack name")) from None
 

@@ -8,7 +8,6 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import all_of, refused_option, setting_option
 from flota.client.connection.addresses import split_address
-from flota.client.text.lines import multiline
 from flota.specs.settings.swarm import SWARM_SETTINGS
 from flota.terminal.failures import BadFlag
 
@@ -53,20 +52,18 @@ def options_only_of[F: Callable[..., Any]](command: str) -> Callable[[F], F]:
     )
 
 
-def unlock_words(key: str) -> str:
+def unlock_words(key: str) -> list[str]:
     """The message that shows the user a new unlock key."""
-    return multiline(
-        [
-            "To unlock a swarm manager after it restarts, run the `flota swarm unlock`",
-            "command and provide the following key:",
-            "",
-            f"    {key}",
-            "",
-            "Please remember to store this key in a password manager, since without it you",
-            "will not be able to restart the manager.",
-            "",
-        ]
-    )
+    return [
+        "To unlock a swarm manager after it restarts, run the `flota swarm unlock`",
+        "command and provide the following key:",
+        "",
+        f"    {key}",
+        "",
+        "Please remember to store this key in a password manager, since without it you",
+        "will not be able to restart the manager.",
+        "",
+    ]
 
 
 def checked_address(flag: str, text: str | None, add_port: bool = False) -> str:

@@ -10,9 +10,8 @@ lazy import asyncio
 lazy import grpc
 
 from flota.client import lookup
-from flota.client.errors import status_of
+from flota.client.errors import not_found, status_of
 from flota.client.text.formatting import suggestion
-from flota.client.text.lines import not_found
 from flota.specs.messages.command_lines import shell_words
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.screen import echo

@@ -8,7 +8,6 @@ lazy from google.protobuf.empty_pb2 import Empty
 
 from flota.cli import completion
 from flota.client.text.formatting import since
-from flota.client.text.lines import multiline
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.backups import backup_row, described
 from flota.terminal.output.screen import echo
@@ -115,7 +114,7 @@ async def wait_for_backups(session: Session, volumes: Collection[str]) -> None:
 async def remove(session: Session, location: BackupLocation, ids: Sequence[str]) -> None:
     """Delete backups and print their ids."""
     await session.backups.RemoveBackups(RemoveBackupsRequest(location=location, ids=ids))
-    echo(multiline(ids))
+    echo(*ids)
 
 
 def print_snapshots(listing: ListBackupsResponse, form: str | None, quiet: bool, filters: Filters) -> None:

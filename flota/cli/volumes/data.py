@@ -12,6 +12,7 @@ import grpc
 
 from flota.cli.arguments.destinations import atomic_file
 from flota.client import lookup, volume_data
+from flota.client.errors import DAEMON_SAYS
 from flota.client.names import explained
 from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.objects import print_objects
@@ -46,7 +47,7 @@ async def import_volume(session: Session, start: ImportStart, source: str, node:
         except grpc.aio.AioRpcError as error:
             # A refusal is about the user's own archive or directory, not about the daemon.
             failure = await explained(session, error)
-            raise type(failure)(str(failure).removeprefix("Error response from daemon: ")) from error
+            raise type(failure)(str(failure).removeprefix(DAEMON_SAYS)) from error
 
 
 async def _check_without_managers(session: Session, start: ImportStart, hostname: str) -> None:

@@ -15,6 +15,8 @@ lazy import grpc
 lazy from grpc.aio import AioRpcError
 
 from flota.client.errors import ClientError, NotResolved, status_of
+from flota.specs.findings import Finding
+from flota.specs.messages.diagnostics import Wording, setting
 lazy from flota.client.images.registry_auth import credentials_for
 lazy from flota.client.session import Session
 lazy from flota.specs.access.ownership import STACK
@@ -89,7 +91,13 @@ async def pin(session: Session, spec: ServiceSpec, stored: ServiceSpec | None = 
         return [_keep(spec, current, _KEEPS_VARIANTS)]
     is_same_name = _without_digest(current.image) == _without_digest(found.image)
     if is_same_name and (why := await _why_kept(session, spec, current.image, found, is_ambiguous=False)):
-        return [_keep(spec, current, f"{why} (to run that one: --image {found.image})")]
+        return [
+            _keep(
+                spec,
+                current,
+                f"{why} (to run that one" + setting(": --image", ", set the image to") + f" {found.image})",
+            )
+        ]
     _set(spec, found)
     return [found.warning] if found.warning else []
 
@@ -190,10 +198,10 @@ async def _replace_or_keep(
     return ""
 
 
-def _keep(spec: ServiceSpec, current: _Pinned, why: str) -> str:
+def _keep(spec: ServiceSpec, current: _Pinned, why: Wording) -> str:
     """Leave the service its current image, and return the warning."""
     _set(spec, current)
-    return f"service {spec.annotations.name} {why}"
+    return Finding(f"service {spec.annotations.name} " + why)
 
 
 def _without_digest(image: str) -> str:

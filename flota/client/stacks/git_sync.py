@@ -5,7 +5,6 @@ lazy import asyncio
 
 from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.text.formatting import since
-from flota.client.text.lines import multiline
 from flota.specs.findings import Finding
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import as_lines
@@ -102,7 +101,7 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
         if state == "held" and status.answered >= asked.status.asked:
             can_go_back = not await abort_findings(session, asked.name)
             advice = as_lines(ways_out_of_hold(asked.name, status.run, is_followed=True, can_go_back=can_go_back))
-            raise NotConverged(multiline([f"stack {asked.name} is held: {problem}", *map(str, advice)]))
+            raise NotConverged([f"stack {asked.name} is held: {problem}", *advice])
         if status.suspended and not status.run.id:
             return say(
                 f"Stack {asked.name} is suspended: "
@@ -110,7 +109,7 @@ async def until_polled(session: Session, asked: FollowedStack, say: Callable[[st
             )
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:
             if state in ("error", "failed"):
-                raise NotConverged(multiline([f"stack {asked.name}: {problem}", *_indented(status)]))
+                raise NotConverged([f"stack {asked.name}: {problem}", *_indented(status)])
             warn_of(status)
             exception = f", but {problem}" if problem else ""
             return say(f"Stack {asked.name} runs commit {short(status.commit)}{exception}")

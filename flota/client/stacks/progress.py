@@ -3,16 +3,17 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import takewhile
+from itertools import chain, repeat, takewhile
 
 import grpc
 
-from flota.client.errors import ClientError, NotConverged, Unavailable
+from flota.client.errors import ClientError, Unavailable
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.reporting import Reporter, wait_for
 from flota.specs.findings import Finding
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.specs.stacks.stack_releases import mix_of
 from flota.v1.stack_pb2 import Release, StackEvent, StackRun, WatchStackRunRequest
 lazy from flota.client.waiting import Display, failure_report
@@ -60,8 +61,11 @@ class RunWatcher:
                         self._reporter.warn(mix)
                     return True
                 if run.failure:
-                    report = await failure_report(self._session, run.failure, run.failed_task_id, run.advice)
-                    raise (NotConverged if self._reporter.converging else ClientError)(report)
+                    # A leader of 0.11.0 sends no records.
+                    records = chain(run.remedies, repeat(Diagnostic().to_message()))
+                    advice = list(map(Diagnostic.read, records, run.advice, strict=False))
+                    error = await failure_report(self._session, run.failure, run.failed_task_id, advice)
+                    raise error if self._reporter.converging else ClientError([run.failure, *advice], log=error.log)
                 if run.finished:
                     return True
         finally:

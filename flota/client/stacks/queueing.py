@@ -11,8 +11,7 @@ from flota.client.errors import Conflict, Forbidden, Refused
 from flota.client.reconnect import until_true
 from flota.client.session import Session
 from flota.client.stacks.reporting import Reporter
-from flota.client.text.lines import error_line
-from flota.rpc.errors import names_in, reason_of
+from flota.rpc.errors import record_of
 from flota.specs.ids import new_id
 from flota.v1.stack_pb2 import QueueForStackRequest, QueueForStackResponse, RunOptions
 
@@ -59,8 +58,7 @@ async def _submit(place: _Place, call: Callable[[], Awaitable[str]]) -> str | No
             return await call()
         except grpc.aio.AioRpcError as error:
             if error.code() in _REFUSALS:
-                line = error_line(error.details() or "", reason_of(error), names_in(error))
-                raise _REFUSALS[error.code()](line) from None
+                raise _REFUSALS[error.code()](record_of(error)) from None
             if error.code() != grpc.StatusCode.ABORTED:
                 raise
         finally:

@@ -14,12 +14,13 @@ import grpc
 from aiohttp import web
 
 from flota.base.background import cancel
-from flota.client.errors import ClientError
+from flota.client.errors import DAEMON_SAYS, ClientError
 from flota.client.session import failure_of
 from flota.client.text.formatting import capital
 from flota.dashboard.access.access import RefusedForm
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, show
+from flota.rpc.errors import record_of
 from flota.specs.findings import Finding, Severity
 from flota.specs.messages.wording import brief
 
@@ -36,7 +37,11 @@ _MAX_LINES = 200
 def reason_of(request: web.Request, error: ClientError | grpc.aio.AioRpcError) -> str:
     """Format an error for display on a page."""
     failure = failure_of(error, request.app[CLUSTER].session.host) if isinstance(error, grpc.aio.AioRpcError) else error
-    return str(failure).removeprefix("Error response from daemon: ")
+    return "\n".join(_lines(failure)).removeprefix(DAEMON_SAYS)
+
+
+def _lines(failure: ClientError) -> list[str]:
+    return [for_page(failure.diagnostic), *failure.quoted_log, *map(for_page, failure.details)]
 
 
 async def field_of(request: web.Request, name: str) -> str:
@@ -133,14 +138,17 @@ class Job:
 
     def say(self, text: str, tone: str = "") -> None:
         """Add lines of output; beyond a limit the oldest are dropped."""
-        self.lines = [*self.lines, *((tone, line) for line in for_page(brief(text)).splitlines())][-_MAX_LINES:]
+        self._add(for_page(text), tone)
 
-    def fail(self, report: str) -> None:
-        """Record a failure. The report's first line is the error; the others are log lines and advice."""
-        error, _, details = report.partition("\n")
+    def _add(self, text: str, tone: str = "") -> None:
+        self.lines = [*self.lines, *((tone, line) for line in brief(text).splitlines())][-_MAX_LINES:]
+
+    def fail(self, failure: ClientError) -> None:
+        """Record a failure. Its first line is the error; the others are log lines and advice."""
+        error, _, details = "\n".join(_lines(failure)).partition("\n")
         self.error = capital(brief(error))
-        self.say(self.error, "bad")
-        self.say(details)
+        self._add(self.error, "bad")
+        self._add(details)
 
     async def raise_refusal(self) -> None:
         """Raise ClientError if the job fails at once, so that the form that has started it shows the reason."""
@@ -196,9 +204,9 @@ async def _run(job: Job, old: Job | None, work: Callable[[Job], Awaitable[None]]
         await work(job)
         job.say("Done", "ok")
     except ClientError as failure:
-        job.fail(str(failure))
+        job.fail(failure)
     except grpc.aio.AioRpcError as error:
-        job.fail(error.details() or error.code().name)
+        job.fail(ClientError(record_of(error) if error.details() else error.code().name))
     finally:
         job.running = False
         touch()

@@ -7,7 +7,7 @@ from aiohttp import web
 
 from flota.dashboard.rendering.page_output import for_user
 from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, segment
-from flota.dashboard.rendering.remedies import Remedy, remedies
+from flota.dashboard.rendering.remedies import Remedy, fix_in_words, remedies
 from flota.dashboard.state.tones import tone_of
 from flota.specs.messages.problems import by_cause, critical_first, is_advice, is_expected, may_see, severity_word
 from flota.specs.messages.wording import brief
@@ -33,6 +33,7 @@ class ProblemRow(NamedTuple):
     link: str
     tone: str
     severity: str
+    fix: str
     remedies: list[Remedy]
     consequences: list[ProblemRow]
 
@@ -63,6 +64,7 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown
             link_of(problem),
             tone_of([problem], "off"),
             "waiting" if is_expected(problem) else severity_word(problem),
+            fix_in_words(problem, request.app[CLUSTER], browser_session_of(request).rights, request.path),
             remedies(problem, request.app[CLUSTER], browser_session_of(request).rights),
             [row(consequence) for consequence in consequences],
         )

@@ -8,8 +8,10 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from flota.dashboard.access.rights import Rights
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.pages import segment
 from flota.dashboard.state.cluster import Watched
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.specs.nodes.node_names import node_name
 from flota.specs.task_states import is_wanted
 from flota.v1.objects_pb2 import Node
@@ -33,18 +35,31 @@ class Remedy(NamedTuple):
 
 def remedies(problem: Problem, cluster: Watched, rights: Rights) -> list[Remedy]:
     """Return the buttons for a problem, in the order of its fix."""
-    buttons: list[Remedy] = []
-    for line in problem.commands.lines:
-        command = shlex.split(line)[1:]
-        buttons += _for_viewers(command, cluster)
-        if rights.change(problem.stack):
-            buttons += _for_services(command, problem.name, cluster)
-            buttons += _for_stacks(command)
-            buttons += _for_backups(command, problem, cluster, rights)
-        if rights.admin:
-            buttons += _for_nodes(command, cluster)
-            buttons += _for_admins(command, cluster)
-    return buttons
+    return [button for line in problem.commands.lines for button in _buttons(line, problem, cluster, rights)]
+
+
+def fix_in_words(problem: Problem, cluster: Watched, rights: Rights, path: str) -> str:
+    """Return a problem's fix for the page at `path`. It names the buttons in place of their commands."""
+
+    def button(line: str) -> str:
+        found = list(_buttons(line, problem, cluster, rights))
+        if any(one.url == path and not one.question and one.fields is None for one in found):
+            return "see this page"
+        return f"press {' and '.join(f'“{one.label}”' for one in found)}" if found else ""
+
+    return for_page(Diagnostic.read(problem.diagnostic, problem.fix), button)
+
+
+def _buttons(line: str, problem: Problem, cluster: Watched, rights: Rights) -> Iterator[Remedy]:
+    command = shlex.split(line)[1:]
+    yield from _for_viewers(command, cluster)
+    if rights.change(problem.stack):
+        yield from _for_services(command, problem.name, cluster)
+        yield from _for_stacks(command)
+        yield from _for_backups(command, problem, cluster, rights)
+    if rights.admin:
+        yield from _for_nodes(command, cluster)
+        yield from _for_admins(command, cluster)
 
 
 def sync_question(stack: str) -> str:

@@ -20,10 +20,12 @@ from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import inventory
 from flota.client.stacks.reporting import Options
 from flota.client.text.formatting import capital
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.actions import done, field_of, reason_of
 from flota.dashboard.rendering.pages import browser_session_of, require, session_of, show
 from flota.dashboard.stacks.stacks import require_stack, start_job
 from flota.specs.errors import BadValue
+from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.syntax.units import format_size
 from flota.stacks import unnamed
 from flota.stacks.compose.writing import to_yaml
@@ -198,9 +200,9 @@ async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
     try:
         return await asyncio.to_thread(read_edited, draft.name, draft.text, deployed)
     except ComposeError as error:
-        draft.error, draft.line = str(error), error.line
+        draft.error, draft.line = for_page(diagnostic_of(error)), error.line
     except BadValue as error:
-        draft.error = error.of("name")
+        draft.error = str(error.of("name"))
     return None
 
 
@@ -229,7 +231,7 @@ async def _planned(request: web.Request, *, is_attempt: bool = False) -> tuple[D
             if not draft.is_storable:
                 draft.warnings.append(_NOT_STORED)
     except BadValue as error:
-        draft.error = error.of("name")
+        draft.error = str(error.of("name"))
     except (ClientError, grpc.aio.AioRpcError) as error:
         draft.error = capital(reason_of(request, error))
     return draft, stack

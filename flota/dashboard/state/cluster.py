@@ -15,6 +15,7 @@ import grpc
 
 from flota.base.background import lasting
 from flota.base.wall_time import wall_time
+from flota.client.errors import DAEMON_SAYS
 from flota.client.problems import list_problems
 from flota.client.session import Session, failure_of
 from flota.dashboard.state.polled_state import Storage, read_storage
@@ -245,7 +246,7 @@ class Watched:
 
     async def _lost(self, error: grpc.aio.AioRpcError) -> None:
         """Record why the Watch stream broke. If the cache is still empty, fill it with stale reads."""
-        self.stale_reason = str(failure_of(error, self.session.host)).removeprefix("Error response from daemon: ")
+        self.stale_reason = str(failure_of(error, self.session.host)).removeprefix(DAEMON_SAYS)
         self.touch()
         if not self.known:
             with suppress(grpc.aio.AioRpcError):

@@ -14,6 +14,7 @@ from flota.client.text.summaries import display_name, mode_words, ports_text, wa
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.state.tones import RANKS, status_with
 from flota.specs.docker_api.values import word
+from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.specs.messages.wording import brief
 from flota.specs.rollout import slots, updates
 from flota.specs.rollout.lifecycle import Phase, classify
@@ -365,7 +366,8 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         service=service.spec.annotations.name,
         stack=service.spec.annotations.labels.get(NAMESPACE, ""),
         node=task.node_id,
-        note=brief(task.status.error) or (waiting_note(task) if style in ("starting", "waiting") else ""),
+        note=brief(for_page(diagnostic_of_status(task.status)))
+        or (waiting_note(task) if style in ("starting", "waiting") else ""),
         since=seconds_of(nodes[task.node_id].status.silent_since if style == "silent" else task.status.timestamp),
         wanted=_is_to_run(task),
     )

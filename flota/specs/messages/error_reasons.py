@@ -50,6 +50,19 @@ class Reason(StrEnum):
     REQUEST_TOO_LARGE = "request-too-large"
     OTHER_STACK = "other-stack"
     ROLE_NEEDED = "role-needed"
+    # Values that probably lack a unit or a suffix. These name the `bytes`, and the `address`.
+    TOO_LITTLE_MEMORY = "too-little-memory"
+    NO_PREFIX_LENGTH = "no-prefix-length"
+    # Input of the wrong shape. The `kind` is the flag or the Compose key; NOT_A_LIST has the quoted `text`.
+    NOT_A_PAIR = "not-a-pair"
+    NOT_A_LIST = "not-a-list"
+    NOT_A_TEXT = "not-a-text"
+    NO_SUCH_FILE = "no-such-file"
+    # A task has failed: its bind source is missing, or its `program` is a whole command line.
+    NO_BIND_SOURCE = "no-bind-source"
+    UNSPLIT_COMMAND = "unsplit-command"
+    # The service with this `name` does not converge, and its task's error has no code.
+    NOT_CONVERGING = "not-converging"
 
 
 # The errors that arrive as text alone. These phrases never change.

@@ -34,6 +34,8 @@ WRONG_ADDRESS = "instead of 0.0.0.0"
 # The beginnings of the errors about a lack of space for a volume, and about a transfer that its receiver has ended.
 NO_ROOM = "too little room"
 RECEIVER_SAYS = "the receiver says"
+# The beginning of the error of an image's build.
+BUILD_FAILED = "the build failed: "
 
 
 def causes_of(status: TaskStatus) -> Collection[TaskStatus.Cause.ValueType]:

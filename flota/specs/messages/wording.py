@@ -5,8 +5,6 @@ The stored texts stay as they are, because programs read them through the APIs.
 
 import re
 
-# Marks a line of advice that the command line prints only once.
-PLACEMENT_HINT = "To see why no node fits: "
 _EXIT = r"(?:task: )?non-zero exit \((\d+)\)(?:: (SIG[A-Z0-9]+))?"
 # The leader puts the exit code before a task's error, which may have it too.
 _REPEATED_CODE = r"exit code (\d+), (?=[^;,]*non-zero exit \(\1\))"

@@ -16,6 +16,7 @@ from flota.specs.syntax.wait_for_ports import ports_text
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 
+SETS_PORTS = "flota service update --wait-for-ports"
 _EFFECT = "to count it as ready and stop any old tasks"
 
 
@@ -112,4 +113,4 @@ def _command(task: Task, ports: Collection[int]) -> str:
         # The next deploy would undo a `service update`.
         line = f'"{value}"' if "," in value else value
         return f"deploy the stack with x-flota: {{wait_for_ports: {line}}}"
-    return f"flota service update --wait-for-ports {shell_words(value, service.name)}"
+    return f"{SETS_PORTS} {shell_words(value, service.name)}"

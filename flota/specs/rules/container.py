@@ -12,6 +12,7 @@ from functools import partial
 from flota.specs.containers.host_lines import HOST_GATEWAY
 from flota.specs.errors import BadValue, SpecError, check_each, within
 from flota.specs.limits import MAX_SIGNAL, ULIMITS
+from flota.specs.messages.diagnostics import setting
 from flota.specs.messages.enum_names import check_word
 from flota.specs.rules.images import check_image
 from flota.specs.rules.mounts import check_mounts
@@ -249,7 +250,11 @@ def check_secrets_of_variable(container: ContainerSpec, variable: str) -> None:
     for name in secrets_in(value):
         if name is not None and find_secret(container, name) is None:
             targets = ", ".join(each.file.name for each in container.secrets) or "none"
-            allowed = f"it is not among the service's secrets ({targets}): add it with --secret or under secrets:"
+            allowed = (
+                f"it is not among the service's secrets ({targets}): add it "
+                + setting("with --secret or ")
+                + "under secrets:"
+            )
             raise SpecError.of("", f"secret of variable {key}", name, allowed)
 
 

@@ -5,6 +5,8 @@ import re
 from collections.abc import Collection, Mapping
 
 from flota.specs.errors import NotSupported, Path, SpecError, check_each, within
+from flota.specs.messages.diagnostics import Diagnostic, setting
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.networks.network_options import (
     ENCRYPTED_OPTION,
     FALSE,
@@ -69,7 +71,10 @@ def check_network(spec: NetworkSpec) -> None:
         for index, config in enumerate(spec.ipam):
             if ":" in config.subnet:
                 raise SpecError.of(
-                    ("ipam", index, "subnet"), "subnet", config.subnet, "it is for networks with IPv6 (--ipv6) only"
+                    ("ipam", index, "subnet"),
+                    "subnet",
+                    config.subnet,
+                    "it is for networks with " + setting("IPv6 (--ipv6)", "enable_ipv6") + " only",
                 )
     if spec.ingress:
         for field, asked in (("internal", spec.internal), ("attachable", spec.attachable)):
@@ -160,9 +165,9 @@ def parse_subnet(text: str) -> Subnet:
         raise SpecError.of("subnet", "subnet", text, f"a network like 10.1.2.0/24 is needed{hint}") from None
     lengths = _PREFIX_LENGTHS[subnet.version]
     if subnet.prefixlen not in lengths:
-        raise SpecError.of(
-            "subnet", "subnet", text, f"a prefix length of {lengths.start} to {lengths.stop - 1} is allowed"
-        )
+        allowed = f"a prefix length of {lengths.start} to {lengths.stop - 1} is allowed"
+        code = Reason.NO_PREFIX_LENGTH if subnet.version == 4 and "/" not in text else ""
+        raise SpecError.of("subnet", "subnet", text, Diagnostic(allowed, code, {"address": text}))
     if subnet.is_multicast or subnet.is_loopback or subnet.is_link_local or subnet.is_unspecified:
         raise SpecError.of("subnet", "subnet", text, "multicast, loopback and link-local addresses cannot be used")
     return subnet

@@ -6,6 +6,7 @@ from flota.specs.defaults import mode_of
 from flota.specs.errors import SpecError
 from flota.specs.images.image_references import ImageReference
 from flota.specs.limits import MAX_TASKS
+from flota.specs.messages.diagnostics import Wording, setting
 from flota.specs.messages.enum_names import check_word
 from flota.specs.networks.network_options import keeps_address
 from flota.specs.routing.reverse_proxy import BY_SERVER_NAME
@@ -44,7 +45,10 @@ def check_canary(spec: ServiceSpec) -> None:
     if not canary.ByteSize():
         return
     if not canary.steps:
-        raise SpecError("canary.steps", "the settings of a canary need its steps, such as --canary 10%:2m")
+        raise SpecError(
+            "canary.steps",
+            "the settings of a canary need its steps, " + setting("such as --canary 10%:2m", "in x-flota.canary"),
+        )
     for step in canary.steps:
         check_duration("canary.steps", "time of a canary's step", step.duration)
     if allowed := _steps_error(canary) or _canary_error(spec):
@@ -97,20 +101,30 @@ def check_autoscale(spec: ServiceSpec) -> None:
     if not scale.ByteSize():
         return
     if not scale.max_replicas:
-        raise SpecError("autoscale.max_replicas", "replicas that follow the load need a maximum: --replicas-max")
-    allowed = ""
+        raise SpecError(
+            "autoscale.max_replicas",
+            "replicas that follow the load need a maximum: " + setting("--replicas-max", "x-flota.replicas_max"),
+        )
+    allowed: Wording = ""
     if mode_of(spec) != "replicated":
         allowed = "only replicated services follow the load"
     elif not scale.min_replicas <= scale.max_replicas <= MAX_TASKS:
         allowed = f"allowed is the minimum, {scale.min_replicas or 1}, to {MAX_TASKS:,}"
     elif not (scale.target_cpu or scale.target_requests):
-        allowed = "a target is needed too: --target-cpu or --target-requests"
+        allowed = "a target is needed too: " + setting(
+            "--target-cpu or --target-requests", "x-flota.target_cpu or x-flota.target_requests"
+        )
     elif scale.min_replicas <= 1 < scale.max_replicas and (volume := _volume_of_one(spec)):
         allowed = f"further replicas would write to volume {volume}, too; give it on-loss=empty if it is a cache"
     if allowed:
         raise SpecError.of("autoscale.max_replicas", "maximum of replicas", scale.max_replicas, allowed)
     if scale.HasField("min_replicas") and not scale.min_replicas and not spec.HasField("sleep_after"):
-        raise SpecError.of("autoscale.min_replicas", "minimum of replicas", 0, "scaling to zero needs --sleep-after")
+        raise SpecError.of(
+            "autoscale.min_replicas",
+            "minimum of replicas",
+            0,
+            "scaling to zero needs " + setting("--sleep-after", "x-flota.sleep_after"),
+        )
     check_duration("autoscale.down_after", "scale down after", scale.down_after)
     _check_targets(spec)
 
@@ -136,12 +150,12 @@ def _check_targets(spec: ServiceSpec) -> None:
         raise SpecError.of("autoscale.target_requests", "target of requests", f"{requests:g}", allowed)
 
 
-def _cpu_target_error(spec: ServiceSpec) -> str:
+def _cpu_target_error(spec: ServiceSpec) -> Wording:
     target, limit = spec.autoscale.target_cpu, spec.task.resources.limits.nano_cpus / NANO
     if not 1 <= target < math.inf:
         return "at least 1% is needed"
     if not cpu_base(spec):
-        return "a share needs a base: --reserve-cpu or --limit-cpu"
+        return "a share needs a base: " + setting("--reserve-cpu or --limit-cpu", "cpus under deploy.resources")
     return "the tasks' CPU limit keeps them below it" if limit and cpu_base(spec) * target / 100 >= limit else ""
 
 

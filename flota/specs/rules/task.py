@@ -11,7 +11,9 @@ from flota.specs import constraints
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.limits import ALL_OF_NODE, MIN_MEMORY_BYTES, MIN_NANO_CPUS
 from flota.specs.logs import log_drivers
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.specs.messages.enum_names import check_word
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.networks.network_options import FALSE, STABLE_ADDRESS_OPTION, TRUE
 from flota.specs.rules.container import check_container
 from flota.specs.rules.names import check_duration
@@ -98,7 +100,9 @@ def _check_amounts(word: str, amounts: Resources) -> None:
         raise SpecError.of("nano_cpus", f"CPU {word}", _cpus(amounts.nano_cpus), allowed)
     if amounts.memory_bytes and amounts.memory_bytes < MIN_MEMORY_BYTES:
         allowed = "at least 4MiB are needed (0 = none)"
-        raise SpecError.of("memory_bytes", f"memory {word}", amounts.memory_bytes, allowed)
+        code = Reason.TOO_LITTLE_MEMORY if 0 < amounts.memory_bytes < 10_000 else ""
+        rule = Diagnostic(allowed, code, {"bytes": str(amounts.memory_bytes)})
+        raise SpecError.of("memory_bytes", f"memory {word}", amounts.memory_bytes, rule)
 
 
 def _cpus(nano_cpus: int) -> float:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 
 from flota.specs.incremental import Steps, at_once, select
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.specs.messages.wording import readable
 from flota.specs.rollout import status, updates
 from flota.specs.rollout.lifecycle import awaits_ports, is_unschedulable
@@ -291,7 +292,7 @@ class Convergence:
         task = next(unplaced, None)
         return [] if task is None else [about_placement(self.service, task)]
 
-    def advice(self) -> list[str]:
+    def advice(self) -> list[Diagnostic]:
         """Return hints, each ending with a command, on how to proceed after a failure."""
         was_asked_for = self.rollback_wanted and updates.is_rolled_back(self.service)
         applies = updates.is_paused(self.service) or (self._update_is_news and not was_asked_for)

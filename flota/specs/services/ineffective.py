@@ -12,6 +12,7 @@ from contextlib import suppress
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Finding
 from flota.specs.limits import MAX_SIGNAL
+from flota.specs.messages.diagnostics import Wording, setting
 from flota.specs.networks.network_options import ENCRYPTED_OPTION, FALSE, MTU_OPTION, TRUE
 from flota.specs.rules.names import is_address
 from flota.specs.services.replicas import max_replicas
@@ -31,8 +32,8 @@ def _overridden[T](items: MutableSequence[T], key: Callable[[T], str]) -> list[T
     return [items.pop(index) for index in reversed(range(len(items))) if last[key(items[index])] != index]
 
 
-def _ignored(key: str, what: str, reason: str) -> Finding:
-    return Finding(f"{what} is ignored, because {reason}", key=key)
+def _ignored(key: str, what: str, reason: Wording) -> Finding:
+    return Finding(f"{what} is ignored, because " + reason, key=key)
 
 
 def clean_service(spec: ServiceSpec) -> list[Finding]:
@@ -101,7 +102,9 @@ def clean_overlay(spec: NetworkSpec) -> list[Finding]:
         elif option == ENCRYPTED_OPTION and value.lower() not in (*TRUE, *FALSE):
             options[option] = ""
     for config in _removed(spec.ipam, lambda config: ":" in config.subnet and not spec.ipv6_enabled):
-        findings.append(_ignored("ipam", config.subnet, "IPv6 is not enabled (enable_ipv6: true, or --ipv6)"))
+        findings.append(
+            _ignored("ipam", config.subnet, "IPv6 is not enabled (enable_ipv6: true" + setting(", or --ipv6") + ")")
+        )
     for config in spec.ipam:
         with suppress(ValueError):
             written = ipaddress.ip_interface(config.subnet)

@@ -1,5 +1,6 @@
 """The desired replica count of a replicated service, from its spec or, with autoscaling, from its status. Pure."""
 
+from flota.specs.messages.diagnostics import Diagnostic, setting
 from flota.specs.services.service_tasks import is_job
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Service
@@ -21,11 +22,14 @@ def tasks_to_run(service: Service, status: ServiceStatus) -> int:
     return status.desired_tasks if is_job(service) else max(0, status.desired_tasks - status.completed_tasks)
 
 
-def scale_refusal(service: Service) -> str:
+def scale_refusal(service: Service) -> Diagnostic:
     """Return the error message for setting the replica count of an autoscaled service."""
     return (
         f"the replicas of service {service.spec.annotations.name} follow its load, and are {replicas_of(service)} now: "
-        "change --replicas-min or --replicas-max, or end that with --replicas-max 0"
+        + setting(
+            "change --replicas-min or --replicas-max, or end that with --replicas-max 0",
+            "change or remove x-flota.replicas_min and x-flota.replicas_max in its Compose file",
+        )
     )
 
 

@@ -6,6 +6,9 @@ from dataclasses import replace
 from typing import Protocol
 
 from flota.specs.incremental import Steps, at_once
+from flota.specs.messages.diagnostics import Diagnostic, Wording
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.specs.rollout import status
 from flota.specs.services.convergence import Convergence, Progress
 from flota.specs.syntax.units import NANO, format_duration
@@ -19,7 +22,7 @@ _SHORTEST_WAIT = 0.1
 class Stuck(Exception):
     """The services will not converge; the message is for the user."""
 
-    def __init__(self, reason: str, task_id: str = "", advice: Sequence[str] = ()) -> None:
+    def __init__(self, reason: Wording, task_id: str = "", advice: Sequence[Wording] = ()) -> None:
         """`task_id` is the task whose logs may explain the failure. `advice` has hints for the user."""
         super().__init__(reason)
         self.task_id, self.advice = task_id, advice
@@ -35,7 +38,10 @@ class Observer(Protocol):
 
 def failure_of(convergence: Convergence, progress: Progress) -> Stuck:
     """Build the error for a service that has failed to converge."""
-    reason = f"service {convergence.service.spec.annotations.name} does not converge: {progress.failure}"
+    name, task = convergence.service.spec.annotations.name, convergence.tasks.get(progress.failed_task_id)
+    cause = diagnostic_of_status(task.status) if task is not None else Diagnostic()
+    text = f"service {name} does not converge: {progress.failure}"
+    reason = Diagnostic(text, cause.code or Reason.NOT_CONVERGING, {**cause.names, "name": name})
     return Stuck(reason, progress.failed_task_id, convergence.advice())
 
 

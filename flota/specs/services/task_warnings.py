@@ -3,8 +3,8 @@
 import signal
 from collections.abc import Iterable, Iterator, Sequence
 
+from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.status_phrases import causes_of
-from flota.specs.messages.wording import PLACEMENT_HINT
 from flota.specs.rollout import status
 from flota.specs.rollout.lifecycle import Phase, classify, lacks_listed_port
 from flota.specs.rollout.port_hints import port_hint
@@ -106,4 +106,4 @@ def about_placement(service: Service, task: Task) -> str:
             needs.append(f"{format_size(reserved.memory_bytes)} of unreserved memory")
         needs += [f"a free {resource.kind}" for resource in reserved.generic]
     wanted = f"Service {name} needs a node with {' and '.join(needs)}. " if needs else ""
-    return f"{wanted}{PLACEMENT_HINT}flota service explain {name}"
+    return f"{wanted}To see why no node fits: flota service explain {shell_words(name)}"

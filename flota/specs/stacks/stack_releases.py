@@ -91,7 +91,7 @@ def no_way_back(stack: str) -> Finding:
     return Finding(
         f"stack {stack} has no earlier version to go back to: "
         "an abort only ends the release, and a failing service keeps failing",
-        remedy=f"deploy a corrected file, or remove the stack: flota stack rm {shell_words(stack)}",
+        remedy="deploy a corrected file, or remove the stack: " + offer(f"flota stack rm {shell_words(stack)}"),
     )
 
 

@@ -5,6 +5,8 @@ import io
 from collections.abc import Collection, Iterable, Iterator
 
 from flota.specs.errors import BadValue, did_you_mean
+from flota.specs.messages.diagnostics import Diagnostic
+from flota.specs.messages.error_reasons import Reason
 
 
 def split_fields(text: str) -> list[str]:
@@ -37,7 +39,10 @@ def read_pairs(
             yield key, "true"
             continue
         if not equals or not value:
-            raise BadValue(text, f"{field!r} must be key=value{did_you_mean(key, known)}")
+            similar = did_you_mean(key, known)
+            raise BadValue(
+                text, Diagnostic(f"{field!r} must be key=value{similar}", "" if similar else Reason.NOT_A_PAIR)
+            )
         if value != value.strip():
             raise BadValue(text, f"a blank stands before or after the value in {field!r}")
         yield key, value

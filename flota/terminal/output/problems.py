@@ -6,7 +6,6 @@ from typing import Any
 from flota.base.durations import duration_in_words
 from flota.base.wall_time import age_of
 from flota.client.text.formatting import seconds_of
-from flota.client.text.lines import multiline, prefixed
 from flota.specs.messages.problems import is_advice, severity_word, state_word
 from flota.terminal.output.screen import is_for_people
 from flota.terminal.output.wrapping import remedy_lines
@@ -34,8 +33,11 @@ def _description(problem: Problem) -> str:
 
 def consequence_lines(consequences: Sequence[Problem], limit: int | None) -> list[str]:
     """Return indented lines for the problems that follow from one root cause. At most `limit` are listed."""
-    lines: list[str] = [prefixed("  ↳ ", multiline(problem_lines(one, "    "))) for one in consequences[:limit]]
-    hidden = len(consequences) - len(lines)
+    lines = []
+    for one in consequences[:limit]:
+        first, *rest = problem_lines(one, "    ")
+        lines += [f"  ↳ {first}", *rest]
+    hidden = len(consequences) - len(consequences[:limit])
     return [*lines, f"  ↳ and {hidden} more (flota status --all)"] if hidden else lines
 
 

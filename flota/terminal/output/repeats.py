@@ -8,10 +8,9 @@ import sys
 from collections import defaultdict
 
 from flota.specs.messages.status_phrases import NO_SUITABLE_NODE, placement_failures
-from flota.specs.messages.wording import PLACEMENT_HINT
 from flota.terminal.output.screen import echo
 
-# By whether they went to standard error's file: the causes and hints that the command has printed.
+# By whether they went to standard error's file: the lines and causes that the command has printed.
 _printed = defaultdict[bool, set[str]](set)
 # Likewise: the remarks on ports that the command has shown, which are parts of longer messages.
 _remarks = defaultdict[bool, set[str]](set)
@@ -25,7 +24,7 @@ def forget() -> None:
 
 def remember(line: str, *, err: bool) -> None:
     """Record a line that was printed."""
-    _printed_to(err).update([line] if PLACEMENT_HINT in line else placement_failures(line))
+    _printed_to(err).update([line, *placement_failures(line)])
 
 
 def remember_remark(remark: str) -> None:
@@ -41,7 +40,7 @@ def without_remarks(line: str, *, err: bool) -> str:
 
 
 def echo_new(*lines: str, err: bool = False) -> None:
-    """Print the lines without known hints, and without the details of a known cause."""
+    """Print the lines that are new, and without the details of a known cause."""
     printed = _printed_to(err)
     causes = {cause for text in (*printed, *lines) for cause in placement_failures(text)}
     # With different causes, the reader could not tell which details were left out.

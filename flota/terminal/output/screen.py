@@ -14,7 +14,6 @@ from typing import Any, TextIO, cast
 
 import click
 
-from flota.client.text.lines import lines_of
 from flota.specs.messages.wording import brief, readable
 lazy from flota.terminal.output.wrapping import COLOUR, wrapped
 
@@ -51,14 +50,10 @@ def width_of(stream: TextIO) -> int:
         return 0
 
 
-def screen_lines(text: str, width: int, *, reword: bool = True) -> Iterator[str]:
-    """Yield the lines that show `text` in `width` columns (0 = any)."""
-    for line in map(escaped, lines_of(text)):
-        line = readable(line) if reword else line
-        if width and (len(line) > width or not line.isascii()):
-            yield from wrapped(line, width)
-        else:
-            yield line
+def screen_lines(text: str, width: int, *, reword: bool = True) -> list[str]:
+    """Return the lines that show `text` in `width` columns (0 = any)."""
+    line = readable(escaped(text)) if reword else escaped(text)
+    return wrapped(line, width) if width and (len(line) > width or not line.isascii()) else [line]
 
 
 def echo(*lines: str, err: bool = False, exact: bool = False) -> None:
@@ -66,7 +61,7 @@ def echo(*lines: str, err: bool = False, exact: bool = False) -> None:
     stream = sys.stderr if err else sys.stdout
     width, reword = width_of(stream), not exact or is_for_people()
     if err and not exact and stream.isatty():
-        lines = tuple(brief(line) for text in lines for line in lines_of(text))
+        lines = tuple(map(brief, lines))
     text = "".join(f"{row}\n" for line in lines for row in screen_lines(line, width, reword=reword))
     if isinstance(stream, _Guarded):
         click.echo(text, stream.file, nl=False)

@@ -14,6 +14,7 @@ from flota.terminal.failures import CommandFailed
 from flota.terminal.output.screen import echo
 from flota.v1.control_pb2 import ListNodesRequest
 from flota.v1.local_pb2 import AgentStatusRequest
+lazy from flota.specs.messages.diagnostics import diagnostic_of
 lazy from flota.stacks.model import Stack
 lazy from flota.stacks.translation.builds import Build
 lazy from flota.terminal.session import Session
@@ -56,7 +57,7 @@ async def build_stack(session: Session, stack: Stack, *, quiet: bool = False) ->
     try:
         warnings = use_images(stack, await run_builds(stack, run, swarm), swarm, first=swarm.own)
     except ComposeError as error:
-        raise CommandFailed(str(error)) from None
+        raise CommandFailed(diagnostic_of(error)) from None
     stack.warnings += warnings
     for warning in warnings:
         echo(f"Warning: {warning}", err=True)

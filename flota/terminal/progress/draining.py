@@ -103,7 +103,7 @@ class _Tasks:
             if not is_own:
                 name = task.service_annotations.name
                 advice.append(f"To move it all the same: flota service update --update-monitor 0 {shell_words(name)}")
-            raise CommandFailed(await failure_report(self._session, text, failed.id, advice))
+            raise CommandFailed((await failure_report(self._session, text, failed.id, advice)).lines)
         return not self.drain.skipped
 
     def why(self) -> str:

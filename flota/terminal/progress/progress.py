@@ -15,10 +15,10 @@ lazy import shutil
 
 from flota.client.errors import NotConverged
 from flota.client.session import Session
-from flota.client.text.lines import FailureReport
 from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.wording import brief, readable
+from flota.specs.rollout.port_hints import SETS_PORTS
 from flota.specs.services.convergence import Progress, TaskLine
 from flota.terminal.interrupts import continue_in_background
 from flota.terminal.output.repeats import echo_new, remember_remark, without_remarks
@@ -209,8 +209,7 @@ async def wait_for(
         continue_in_background(hint or f"flota service ps {shell_words(services[0].spec.annotations.name)}")
         raise
     except NotConverged as failure:
-        report = failure.report
         # A hint that no progress line has shown is the one way on, so only the way back follows it.
-        if report and "flota service update --wait-for-ports" in without_remarks(report.reason, err=True):
-            raise NotConverged(FailureReport(report.reason, report.log, report.advice[-1:])) from None
+        if SETS_PORTS in without_remarks(str(failure.diagnostic), err=True):
+            raise NotConverged([failure.diagnostic, *failure.details[-1:]], log=failure.log) from None
         raise

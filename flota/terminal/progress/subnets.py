@@ -7,7 +7,6 @@ lazy import time
 
 import click
 
-from flota.client.text.lines import multiline
 from flota.specs.messages.command_lines import shell_words
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.screen import echo
@@ -83,7 +82,7 @@ async def report_renumbering(session: Session, cluster: Cluster, before: int) ->
             "Running tasks keep their former addresses, so machines with exactly those addresses stay out of reach "
             "until the tasks are replaced. To replace them now:"
         )
-        echo(multiline(f"    {step}" for step in steps))
+        echo(*(f"    {step}" for step in steps))
 
 
 def losing_stable_addresses(services: Iterable[Service], network_ids: Container[str]) -> Iterator[str]:

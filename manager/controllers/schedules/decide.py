@@ -56,7 +56,7 @@ def decide(stored: Service, tables: ReadTables, now: float, found_by: float = 0.
         if _due_at(status, found_by) <= now:
             _take_scheduled_time(service, now, refusal, tables.waits_restart_at)
     except BadValue as error:
-        runs.pass_over(status, JobRun.STATE_REFUSED, int(now), error.of("schedule"))
+        runs.pass_over(status, JobRun.STATE_REFUSED, int(now), str(error.of("schedule")))
         status.next_at.seconds = int(now) + CATCH_UP_SECONDS
     return Decision(service if service != stored else None, min(wake_at, _due_at(status, found_by)))
 

@@ -16,7 +16,7 @@ from flota.manager.operations.updates import update_status
 from flota.manager.store import ReadTables, Store, Transaction, tasks_of
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import as_lines
+from flota.specs.messages.diagnostics import Diagnostic, Wording, as_lines, offer
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.service_tasks import given_up, is_job
 from flota.specs.services.stability import Stuck
@@ -108,12 +108,18 @@ def observe(tx: Transaction, run: StackRun, seen: Observation) -> None:
         if seen.service_id:
             # A crash loop ends the client's wait, but not the release.
             run.failure, run.failed_task_id = seen.reason, seen.task_id
-            run.advice[:] = [
-                f"The deploy continues while the restart policy allows: flota stack ps {shell_words(run.stack)}"
-            ]
+            _advise(
+                run, f"The deploy continues while the restart policy allows: flota stack ps {shell_words(run.stack)}"
+            )
 
 
-def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: str = "") -> None:
+def _advise(run: StackRun, *lines: Wording) -> None:
+    run.advice[:] = map(str, lines)
+    del run.remedies[:]
+    run.remedies.extend(Diagnostic.of(line).for_any_release() or Diagnostic().to_message() for line in lines)
+
+
+def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: Wording = "") -> None:
     """Put the release on hold and free the deploy lock. With `ends_wait`, the client prints the ways out and exits."""
     run.exclusive = False
     run.release.refuses_promotion = not _can_promote(tx, run)
@@ -121,9 +127,9 @@ def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: str = "") 
     if ends_wait:
         can_go_back = rollback.is_possible(tx, run)
         ways = ways_out_of_hold(run.stack, run.release, is_followed=run.unattended, can_go_back=can_go_back)
-        usual_way_on, way_back = map(str, as_lines(ways))
+        usual_way_on, way_back = as_lines(ways)
         run.failure = run.release.reason
-        run.advice[:] = [f"The release is held. {way_on or usual_way_on}", way_back]
+        _advise(run, "The release is held. " + (way_on or usual_way_on), way_back)
     history.set_outcome(tx, run, run.release.reason if run.release.has_failed else f"held: {run.release.reason}")
 
 
@@ -137,7 +143,7 @@ def _end_hold(tx: Transaction, run: StackRun) -> None:
     run.failure = run.failed_task_id = run.release.reason = run.release.failed_service_id = ""
     run.release.has_failed = run.release.awaits_promotion = run.release.refuses_promotion = False
     run.release.has_failed_job = False
-    del run.advice[:]
+    _advise(run)
     history.set_outcome(tx, run, "")
     if run.pending_services:
         run.exclusive = True
@@ -159,7 +165,8 @@ def fail(tx: Transaction, run: StackRun, reason: str, error: Exception, batch_id
         end_rollback(tx, run)
         return
     if isinstance(error, Stuck):
-        run.failed_task_id, run.advice[:] = error.task_id, error.advice
+        run.failed_task_id = error.task_id
+        _advise(run, *error.advice)
     if not is_active(release):
         change = next_change(tx, run)
         if run.exclusive or (change is not None and change.action == StackChange.ACTION_WAIT_FOR_CONVERGENCE):
@@ -195,7 +202,7 @@ def _begin_rollback(tx: Transaction, run: StackRun, batch_id: str) -> None:
     tx.create(StackBatch(id=batch_id, run_id=run.id, changes=[StackChange(action=StackChange.ACTION_ROLL_BACK)]))
     run.batch_ids.append(batch_id)
     run.failure, run.release.has_failed, run.release.awaits_promotion = "", False, False
-    del run.advice[:]
+    _advise(run)
     run.events.add(text=f"Rolling back stack {run.stack}: {run.release.reason}")
     history.set_outcome(tx, run, run.release.reason)
 
@@ -237,7 +244,9 @@ def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
         refusal = f"the release of stack {name} cannot be promoted: {run.release.reason}"
         if not rollback.is_possible(tx, run):
             raise FailedPrecondition(f"{refusal}; remove the cause, or correct the stack's file")
-        raise FailedPrecondition(f"{refusal}; remove the cause, or run: flota stack abort {shell_words(name)}")
+        raise FailedPrecondition(
+            f"{refusal}; remove the cause, or " + offer(f"flota stack abort {shell_words(name)}", "run: {}")
+        )
     for service in _awaiting_promotion(tx, run):
         if service.gate.stage == Gate.STAGE_CANARY:
             update_controls.promote_update(tx, op, service.id, one_step=False)
@@ -289,7 +298,7 @@ def _decided_run(tx: Transaction, op: Operation, call: str, name: str, event: Ev
     run = newest_run(tx, name)
     if run is None or not is_active(newest(tx, name)):
         raise FailedPrecondition(
-            f"stack {name} has no unfinished release; to go back: flota stack rollback {shell_words(name)}"
+            f"stack {name} has no unfinished release; to go back: " + offer(f"flota stack rollback {shell_words(name)}")
         )
     if next_state(run.release.state, event) is None:
         state = state_name(run.release.state)

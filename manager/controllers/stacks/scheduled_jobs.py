@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from flota.manager.controllers.stacks.planning import Planned
 from flota.specs.findings import Finding
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import offer
 from flota.specs.services.schedules import asks_for_runs, schedule_of
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -20,7 +21,9 @@ def unexpected_runs(planned: Planned) -> Iterator[Finding]:
             continue
         if step.action == "keep" and adds_schedule and not service.spec.stopped:
             text = f"the files do not have the scheduled job {step.name}, but its runs go on"
-            yield Finding(text, remedy=f"to end them: flota service rm {shell_words(step.name)}")
+            yield Finding(text, remedy="to end them: " + offer(f"flota service rm {shell_words(step.name)}"))
         elif service.spec.stopped and isinstance(step.spec, ServiceSpec) and not step.spec.stopped:
             text = f"the scheduled job {step.name} is stopped, and this resumes its runs"
-            yield Finding(text, remedy=f"to suspend them again: flota service stop {shell_words(step.name)}")
+            yield Finding(
+                text, remedy="to suspend them again: " + offer(f"flota service stop {shell_words(step.name)}")
+            )

@@ -6,6 +6,7 @@ from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.findings import Finding
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import offer
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
@@ -137,7 +138,7 @@ def kept_by_rollback(tables: ReadTables, service: Service) -> list[Finding]:
     """Return a warning if a stack's rollback must not remove the service, because that would delete files."""
     name, paths = service.spec.annotations.name, paths_with_own_files(tables, service)
     text = f"the rollback keeps service {name}, because it has files in its image's VOLUME {', '.join(paths)}"
-    return [Finding(text, remedy=f"to delete them: flota service rm {shell_words(name)}")] if paths else []
+    return [Finding(text, remedy="to delete them: " + offer(f"flota service rm {shell_words(name)}"))] if paths else []
 
 
 def check_may_prune(tables: ReadTables, service: Service) -> None:

@@ -12,7 +12,7 @@ from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDeni
 from flota.specs.defaults import mode_of
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import diagnostic_of
+from flota.specs.messages.diagnostics import diagnostic_of, offer
 from flota.specs.recovery import is_isolated
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.services.cron import Cron, parse_cron, parse_zone
@@ -221,7 +221,9 @@ def run_now(tx: Transaction, op: Operation, reference: str) -> Service:
             f"to run a command once: flota run {shell_words(name)} COMMAND"
         )
     if stored.spec.stopped:
-        raise FailedPrecondition(f"service {name} is stopped; to start it: flota service start {shell_words(name)}")
+        raise FailedPrecondition(
+            f"service {name} is stopped; to start it: " + offer(f"flota service start {shell_words(name)}")
+        )
     if any(map(is_isolated, tx.clusters)):
         # The controller that would finish the run is suspended.
         raise FailedPrecondition("no scheduled job runs in a drill, or until `flota recover` has finished")

@@ -28,6 +28,7 @@ from flota.manager.volumes.handover.writers import replace_tasks
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.specs.ids import new_id
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import flag, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.recovery import is_isolated
 from flota.specs.rollout.lifecycle import runs_or_will_run
@@ -147,10 +148,13 @@ def _node_of(volume: str, node_id: str, tables: ReadTables) -> Node:
     holders = [node for node in holders if node.id in home_ids] if home_ids else holders
     if not holders:
         where = "that node" if node_id else "no node"
-        raise NotFound(f"volume {volume} is {'not ' if node_id else ''}on {where}: restore it without --in-place")
+        raise NotFound(
+            f"volume {volume} is {'not ' if node_id else ''}on {where}: "
+            + flag("--in-place", "restore it without --in-place")
+        )
     if len(holders) > 1:
         names = ", ".join(sorted(map(node_name, holders)))
-        raise FailedPrecondition(f"volume {volume} is on {names}: say which with --node")
+        raise FailedPrecondition(f"volume {volume} is on {names}: " + flag("--node", "say which with --node"))
     return holders[0]
 
 
@@ -174,7 +178,8 @@ def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
             if not (follows or is_terminal(task) or is_global_reader(task, names, tables)):
                 service = task.service_annotations.name
                 raise FailedPrecondition(
-                    f"several tasks may write to volume {name}: first run `flota service stop {shell_words(service)}`"
+                    f"several tasks may write to volume {name}: first "
+                    + offer(f"flota service stop {shell_words(service)}", "run `{}`")
                 )
 
 

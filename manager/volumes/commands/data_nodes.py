@@ -8,6 +8,7 @@ from flota.manager.reports.availability import availability
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import flag
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import example_task
 from flota.specs.volumes.volume_moves import is_unfinished
@@ -81,7 +82,7 @@ def _holder(name: str, tables: ReadTables) -> Node | None:
     holders = home_nodes or lineages.data_holders(name, tables) or list(tables.nodes.by("volume", name))
     if len(holders) > 1:
         names = ", ".join(sorted(map(node_name, holders)))
-        raise FailedPrecondition(f"volume {name} is on {names}: say which with --node")
+        raise FailedPrecondition(f"volume {name} is on {names}: " + flag("--node", "say which with --node"))
     return holders[0] if holders else None
 
 

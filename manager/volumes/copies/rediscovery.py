@@ -8,6 +8,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.messages.diagnostics import flag
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.volumes.copies import is_copied
@@ -22,7 +23,7 @@ async def lost_homes(name: str, node_id: str, tables: ReadTables, nodes: CopyNod
     where = " and ".join(sorted(map(node_name, holders)))
     if len(chosen := [node for node in holders if node_id in ("", node.id)]) != 1:
         # The copies may stem from different volumes with this name, so their serials do not identify the newest.
-        raise FailedPrecondition(f"volume {name} has a copy on {where}: choose one with --node")
+        raise FailedPrecondition(f"volume {name} has a copy on {where}: " + flag("--node", "choose one with --node"))
     [node] = chosen
     copies = (await nodes.measure(node.id, names)).copies
     for one in names:

@@ -4,6 +4,7 @@ isort:skip_file
 Stacks: the spec that clients send, the leader's plan, the progress of a run, and the revision history."""
 
 from collections import abc as _abc
+from flota.v1 import diagnostics_pb2 as _diagnostics_pb2
 from flota.v1 import findings_pb2 as _findings_pb2
 from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
@@ -1266,6 +1267,7 @@ class StackRun(_message.Message):
     REVISION_ID_FIELD_NUMBER: _builtins.int
     FAILED_TASK_ID_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
+    REMEDIES_FIELD_NUMBER: _builtins.int
     OWNS_REVISION_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
@@ -1320,6 +1322,10 @@ class StackRun(_message.Message):
     @_builtins.property
     def advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def remedies(self) -> _containers.RepeatedCompositeFieldContainer[_diagnostics_pb2.Diagnostic]:
+        """Each line of `advice` as a record."""
+
+    @_builtins.property
     def release(self) -> Global___Release: ...
     @_builtins.property
     def suppliers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1351,6 +1357,7 @@ class StackRun(_message.Message):
         revision_id: _builtins.str = ...,
         failed_task_id: _builtins.str = ...,
         advice: _abc.Iterable[_builtins.str] | None = ...,
+        remedies: _abc.Iterable[_diagnostics_pb2.Diagnostic] | None = ...,
         owns_revision: _builtins.bool = ...,
         release: Global___Release | None = ...,
         detach: _builtins.bool = ...,
@@ -1360,7 +1367,7 @@ class StackRun(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "owner", b"owner", "release", b"release", "stall_timeout", b"stall_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "detach", b"detach", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "left_rolled_back", b"left_rolled_back", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "release", b"release", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "suppliers", b"suppliers", "unattended", b"unattended", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "detach", b"detach", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "left_rolled_back", b"left_rolled_back", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "release", b"release", "remedies", b"remedies", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "suppliers", b"suppliers", "unattended", b"unattended", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

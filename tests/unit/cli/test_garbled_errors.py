@@ -79,7 +79,7 @@ def test_a_mistake_gets_its_next_step(swarm, flota, tmp_path, monkeypatch):
     ],
 )
 def test_only_a_known_reason_gets_a_step(error, step):
-    line = "flota: " + failure_of(received(error), "unix:///unused").line
+    line = "flota: " + failure_of(received(error), "unix:///unused").diagnostic
     assert with_next_step(line, "service rm").partition(". ")[2] == step
 
 

@@ -3,18 +3,22 @@
 import os
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from flota.cli.help import sections
-from flota.client.text.lines import error_line
 from flota.rpc.auth.callers import Caller
+from flota.specs.messages.diagnostics import Diagnostic, diagnostic_of
 from flota.specs.messages.error_reasons import Reason
-from flota.specs.volumes.missing_source import remedy
+from flota.specs.services.convergence import Convergence
+from flota.specs.services.stability import failure_of
 from flota.terminal import habits
 from flota.terminal.next_steps import with_next_step
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.users_pb2 import UserRole
+from flota.worker.runtime.execution.entrypoint import _bad
 from tests.unit.cli.commands import ALL
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -145,20 +149,20 @@ def test_options_refuse_a_file_that_is_too_large(swarm: Daemon, flota: Flota, mo
 
 
 def test_errors_of_exec_get_a_next_step() -> None:
-    stopped = error_line("service web has no running task: it is failed", Reason.NO_RUNNING_TASK, {"name": "web"})
+    stopped = Diagnostic("service web has no running task: it is failed", Reason.NO_RUNNING_TASK, {"name": "web"})
     for error, step in (
         ("executable file `sh` not found in $PATH: No such file or directory", "directory. The image has no shell"),
         ("executable file `bash` not found in $PATH: No such file or directory", "flota debug --image"),
         (stopped, "flota service ps web"),
-        (error_line("user ben may change only the stack shop", Reason.OTHER_STACK, {}), "Ask an admin"),
+        (Diagnostic("user ben may change only the stack shop", Reason.OTHER_STACK, {}), "Ask an admin"),
     ):
-        assert step in with_next_step(error, "exec")
+        assert step in with_next_step(Diagnostic.of(error), "exec")
 
 
 def test_only_a_new_service_is_told_to_create_its_bind_source() -> None:
-    error = f"there is no such path on this node ({remedy('/srv/db')})"
+    error = Diagnostic("garbled", Reason.NO_BIND_SOURCE)
     assert "create the directory" in with_next_step(error, "service create")
-    assert with_next_step(error, "service update") == with_next_step(error, "stack deploy") == error
+    assert with_next_step(error, "service update") == with_next_step(error, "stack deploy") == "garbled"
 
 
 def test_an_operator_is_told_which_stack_a_service_has_joined(swarm, flota, monkeypatch) -> None:
@@ -179,6 +183,13 @@ def test_a_value_of_the_wrong_shape_gets_the_right_one(flota: Flota, tmp_path: P
 
 
 def test_only_a_quoted_command_is_to_be_split() -> None:
-    error = "service a does not converge: task a.1 failed: the program to run, {!r}, is not in the image"
-    assert with_next_step(error.format("sleep 9"), "service create").endswith("update --args 'sleep 9' a")
-    assert "--args" not in with_next_step(error.format("slep"), "service create")
+    def error(program: str) -> str:
+        cause = diagnostic_of(_bad(program, "is not in the image", is_missing=True))
+        failed = Task(id="1", status={"error": str(cause), "diagnostic": cause.to_message()})
+        convergence = Convergence(Service(spec={"annotations": {"name": "a"}}))
+        convergence.tasks["1"] = failed
+        stuck = failure_of(convergence, SimpleNamespace(failure="garbled", failed_task_id="1"))
+        return with_next_step(diagnostic_of(stuck), "service create")
+
+    assert error("sleep 9").endswith("update --args 'sleep 9' a")
+    assert error("slep").endswith("Correct it with: flota service update OPTIONS a")

@@ -4,6 +4,7 @@ import shlex
 
 import pytest
 
+from flota.specs.messages.diagnostics import Diagnostic
 from flota.terminal.typed_values import as_typed
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -48,4 +49,5 @@ def test_a_refused_value_is_quoted_as_typed(swarm: Daemon, flota: Flota, line: s
     ids=["not typed", "two spellings", "typed as shown", "typed as shown and as a size", "from a file"],
 )
 def test_other_values_are_left_unchanged(error: str, line: str) -> None:
-    assert as_typed(error, line.split()) == error
+    record = Diagnostic(error, names={"value": "1024" if "1024" in error else "'60s'"})
+    assert as_typed(record, line.split()) == record

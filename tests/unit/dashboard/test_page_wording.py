@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from flota.client.text.lines import FailureReport
+from flota.client.errors import NotConverged
 from flota.dashboard import page_wording
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.actions import Job
 from flota.dashboard.services.addresses import ports_of
 from flota.dashboard.state.cluster import Tables
+from flota.specs.messages.diagnostics import offer
 from flota.specs.stacks.stack_releases import ways_out
 from flota.v1.objects_pb2 import Node, Service, Task
 from tests.unit.cli.stacks import QUICK
@@ -35,11 +36,24 @@ async def test_a_refusal_names_a_button(site: Site) -> None:
 
 
 def test_a_command_with_a_button_becomes_that_button() -> None:
-    assert [for_page(str(way)).partition(": ")[2] for way in ways_out("shop", can_go_back=True)] == [
+    assert [for_page(way).partition(": ")[2] for way in ways_out("shop", can_go_back=True)] == [
         "press “Promote” on the stack's page",
         "press “Abort” on the stack's page",
     ]
-    assert for_page("run: flota volume move data w1") == "run: flota volume move data w1"
+    assert for_page(offer("flota volume move data w1", "run `{}`")) == "run “flota volume move data w1”"
+
+
+@pytest.mark.parametrize(
+    ("stored", "shown"),
+    [
+        ("so only `flota secret rm` removes it", "so only the secret's button “Remove” removes it"),
+        ("first run `flota service stop db`", "first use the service's button “Stop”"),
+        ("`flota volume promote --node w1 db` goes on", "“flota volume promote --node w1 db” goes on"),
+        ("or: flota service update --lost-after 15s db", "or: flota service update --lost-after 15s db"),
+    ],
+)
+def test_a_stored_text_names_the_control_that_does_the_same(stored: str, shown: str) -> None:
+    assert for_page(stored) == shown
 
 
 async def test_a_refusal_quotes_the_users_value_unchanged(site: Site) -> None:
@@ -52,27 +66,29 @@ async def test_a_refusal_quotes_the_users_value_unchanged(site: Site) -> None:
 )
 def test_only_the_words_around_a_quoted_value_change(own: str) -> None:
     reworded = for_page(f"the node's {own}: --wait-for-ports is the task's")
-    assert reworded == f"the node's {own}: the setting wait_for_ports is the task's"
+    assert reworded == f"the node's {own}: x-flota.wait_for_ports is the task's"
 
 
 def test_a_failed_jobs_log_keeps_what_the_program_has_printed() -> None:
-    job, printed = Job(), "run: flota stack sync shop"
-    job.fail(
-        str(
-            FailureReport(f"unhealthy: exit code 1: {printed}", [printed], [str(ways_out("shop", can_go_back=True)[0])])
-        )
-    )
+    job, printed = Job(), "run `flota stack sync shop` with --prune"
+    job.fail(NotConverged([f"unhealthy: exit code 1: {printed}", ways_out("shop", can_go_back=True)[0]], log=[printed]))
     error, _, logged, advice = (text for _, text in job.lines)
     assert error.endswith(printed)
     assert logged.strip() == printed
     assert "press “Promote”" in advice
 
 
-def test_every_phrase_is_still_in_a_message() -> None:
-    folders = ("manager", "stacks", "flota/specs", "flota/client")
-    source = "".join(path.read_text() for folder in folders for path in (ROOT / folder).rglob("*.py"))
-    joined = re.sub(r'"\n\s*f?"', "", source)
-    assert [phrase for phrase in page_wording._PHRASES if phrase not in joined] == []
+def test_every_button_that_a_step_names_is_on_its_page() -> None:
+    pages = "".join(path.read_text() for path in (ROOT / "flota/dashboard/templates").glob("*.html"))
+    pages += (ROOT / "flota/dashboard/rendering/remedies.py").read_text()
+    labels = [label for buttons in page_wording._BUTTONS.values() for label in buttons.values()]
+    assert [label for label in labels if f'"{label}' not in pages and f">{label}" not in pages] == []
+
+
+async def test_a_refused_file_names_keys_and_no_flags(site: Site) -> None:
+    text = "services: {web: {image: web, x-flota: {replicas_max: 3}}}"
+    page = html.unescape(await site.post("/plan", name="shop", text=text))
+    assert "a target is needed too: x-flota.target_cpu or x-flota.target_requests" in page
 
 
 async def test_a_published_port_is_a_link_on_every_page(site: Site) -> None:

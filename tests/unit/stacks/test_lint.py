@@ -9,7 +9,7 @@ from tests.unit.stacks.helpers import project
 
 def found(text: str) -> list[tuple[str, int, str]]:
     """(rule, line, key) of all findings."""
-    return [(each.rule, each.line, each.key) for each in find_all(project(text), [read_document(text, "c.yml")])]
+    return [(each.code, each.line, each.key) for each in find_all(project(text), [read_document(text, "c.yml")])]
 
 
 GOOD = """

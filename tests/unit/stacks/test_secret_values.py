@@ -131,7 +131,7 @@ def test_a_generated_secret_survives_pruning_removal_and_a_newer_version():
 )
 def test_lint_suggests_secrets_for_plaintext_passwords(variable, advice):
     text = GENERATING.replace("image: x", f"image: 'x:1', environment: {{{variable}}}")
-    assert [advice in one.message for one in find_all(project(text), [])] == [True] * bool(advice)
+    assert [advice in one.text for one in find_all(project(text), [])] == [True] * bool(advice)
 
 
 def read_encrypted(folder: Path, files: dict[str, str], name: str = "s") -> Stack:

@@ -12,7 +12,9 @@ from pathlib import Path
 
 from flota.base.files import path_checks
 from flota.specs.containers.container_settings import absolute_path
-from flota.specs.volumes.missing_source import remedy
+from flota.specs.messages.diagnostics import Diagnostic
+from flota.specs.messages.error_reasons import Reason
+from flota.specs.volumes.missing_source import is_docker_state, remedy
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import BadContainer
@@ -50,9 +52,9 @@ def bind(mount: Mount) -> HostMount:
         except OSError as error:
             raise BadContainer(f"invalid mount source {mount.source!r} (bind): {error.strerror}") from None
     if not path_checks.exists(source):
-        raise BadContainer(
-            f"invalid mount source {mount.source!r} (bind): there is no such path on this node ({remedy(mount.source)})"
-        )
+        text = f"invalid mount source {mount.source!r} (bind): there is no such path on this node"
+        is_plain = not (mount.source.endswith("/docker.sock") or is_docker_state(mount.source))
+        raise BadContainer(Diagnostic(f"{text} ({remedy(mount.source)})", Reason.NO_BIND_SOURCE if is_plain else ""))
     propagation = _PROPAGATIONS[mount.bind_propagation]
     if propagation.endswith("shared") and not mounts.shared(source.resolve()):
         raise BadContainer(

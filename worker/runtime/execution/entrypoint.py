@@ -15,6 +15,8 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from flota.specs.messages.diagnostics import Diagnostic
+from flota.specs.messages.error_reasons import Reason
 from flota.worker.runtime.container import BadProgram
 from flota.worker.runtime.execution import binary_formats
 from flota.worker.runtime.filesystem import rootfs_paths
@@ -148,9 +150,10 @@ def _may_execute(account: Account, file: os.stat_result) -> bool:
 
 
 def _bad(program: str, problem: str, *, is_missing: bool = False, is_certain: bool = True) -> BadProgram:
-    return BadProgram(
-        f"the program to run, {program!r}, {problem}", problem, is_missing=is_missing, is_certain=is_certain
-    )
+    text = f"the program to run, {program!r}, {problem}"
+    is_unsplit = is_missing and " " in program.lstrip()
+    message = Diagnostic(text, Reason.UNSPLIT_COMMAND, {"program": program}) if is_unsplit else text
+    return BadProgram(message, problem, is_missing=is_missing, is_certain=is_certain)
 
 
 def _needed(program: str, head: bytes) -> str:

@@ -7,7 +7,6 @@ import pytest
 from flota.admin.take_over import command, docker
 from flota.admin.take_over.journal import FormerState, Journal, Phase
 from flota.client.errors import NotConverged
-from flota.client.text.lines import FailureReport, lines_of
 from flota.specs.findings import PORT_HELD_BY_DOCKER, Finding, grouped
 from flota.specs.networks.port_conflicts import is_held_by_one_docker
 from flota.terminal.failures import CommandFailed
@@ -39,10 +38,10 @@ async def test_a_docker_that_is_remote_or_absent_is_one_clear_line(monkeypatch, 
 
 
 def test_an_error_keeps_the_parts_of_a_failure():
-    error = NotConverged(FailureReport("web crashes", ["flota is not set"], ["See flota service ps web"]))
-    assert (error.report.reason, error.report.log) == ("web crashes", ["flota is not set"])
-    assert lines_of(str(error))[2:] == ["  flota is not set", "See flota service ps web"]
-    assert NotConverged("web was removed").report is None
+    error = NotConverged(["web crashes", "See flota service ps web"], log=["flota is not set"])
+    assert (error.diagnostic.text, error.log) == ("web crashes", ["flota is not set"])
+    assert str(error).splitlines()[2:] == ["  flota is not set", "See flota service ps web"]
+    assert str(NotConverged("web was removed")) == "web was removed"
 
 
 def test_only_resolved_findings_are_omitted(capsys):
