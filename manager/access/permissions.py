@@ -106,8 +106,7 @@ def may_read_secret(caller: Caller, secret: Secret) -> bool:
 
 def known_stacks(tx: ReadTables) -> frozenset[str]:
     """Stacks that have a service, a network or an operator, and the prefixes of operators."""
-    stacks = {stack_of(service.spec.annotations) for service in tx.services}
-    stacks |= {stack_of(network.spec.annotations) for network in tx.networks}
+    stacks = set(map(str, tx.services.keys_in("stack") | tx.networks.keys_in("stack")))
     stacks |= {stack for cluster in tx.clusters for user in cluster.users.values() for stack in user.stacks}
     return frozenset(stacks - {""})
 

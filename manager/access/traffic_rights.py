@@ -21,7 +21,7 @@ from flota.specs.messages.enum_names import word
 from flota.specs.networks.node_ports import NODE_PORTS
 from flota.specs.networks.node_reach import TUNNEL_PORT, has_tunnels, is_plain
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Annotations, PortConfig
+from flota.v1.types_pb2 import PortConfig
 
 _TCP, _UDP = PortConfig.PROTOCOL_TCP, PortConfig.PROTOCOL_UDP
 type _Port = tuple[int, int]
@@ -99,19 +99,14 @@ def check_aliases(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Se
     Short aliases such as `web` have no owner, because every stack uses them.
     """
     new = _names_on_networks(spec) - _names_on_networks(before or ServiceSpec())
-    for network in sorted({network for network, _ in new}):
-        neighbours = (other.spec.annotations for other in tx.services.by("network", network))
-        named = {name: one for one in neighbours if not may_change(caller, stack_of(one)) for name in dns_names(one)}
-        for name in sorted(name for on, name in new if on == network):
-            if (other := named.get(name) or named.get(TASK_NAMES.sub("", name))) is not None:
-                raise not_own(caller, f"the service {other.name}, which DNS knows as {name},", stack_of(other))
+    for network, name in sorted(new):
+        for known in (name, TASK_NAMES.sub("", name)):
+            for service in tx.services.by("dns_name", known):
+                other = service.spec.annotations
+                is_neighbour = any(one.target == network for one in service.spec.task.networks)
+                if is_neighbour and not may_change(caller, stack_of(other)):
+                    raise not_own(caller, f"the service {other.name}, which DNS knows as {name},", stack_of(other))
 
 
 def _names_on_networks(spec: ServiceSpec) -> set[tuple[str, str]]:
     return {(one.target, name.lower()) for one in spec.task.networks for name in (spec.annotations.name, *one.aliases)}
-
-
-def dns_names(annotations: Annotations) -> list[str]:
-    """Return a service's DNS names, such as shop_web and web.shop (overlay/desired/dns_records.py)."""
-    name, stack = annotations.name.lower(), stack_of(annotations).lower()
-    return [name, f"{name.removeprefix(f'{stack}_')}.{stack}"] if stack else [name]

@@ -4,7 +4,7 @@ A table never copies and never changes a message: the writer must not change it 
 it before changing anything (`CopyFrom`). Reads give lists, so that a caller may write while it walks them.
 """
 
-from collections.abc import Collection, Hashable, Iterable, Iterator
+from collections.abc import Collection, Container, Hashable, Iterable, Iterator
 from typing import Protocol
 
 from flota.manager.store.memory_usage import MemoryUsage
@@ -43,6 +43,10 @@ class Reader[M: StoreObject](Protocol):
         """All objects that `index` (see schema.py) finds under `key`."""
         ...
 
+    def keys_in(self, index: str) -> set[Hashable]:
+        """The keys under which `index` finds an object."""
+        ...
+
     def by_prefix(self, prefix: str) -> list[M]:
         """All objects whose id begins with `prefix`."""
         ...
@@ -78,6 +82,10 @@ class Table[M: StoreObject]:
     def by(self, index: str, key: Hashable) -> list[M]:
         found = self._indices[index].get(key)
         return [self._objects[id] for id in found] if found else []
+
+    def keys_in(self, index: str, without: Container[str] = ()) -> set[Hashable]:
+        """Return the index's keys, except those that only the objects with the ids in `without` have."""
+        return {key for key, ids in self._indices[index].items() if any(id not in without for id in ids)}
 
     def count(self, index: str, key: Hashable) -> int:
         """Return the number of objects that `by` would return."""

@@ -30,3 +30,9 @@ HOOK_USER, HOOK_SERIAL = "flota.dashboard.user", "flota.dashboard.serial"
 def queue_owner(service: Annotations) -> str:
     """The name under which a service's work waits in shared queues: its stack, or its own name if it has none."""
     return service.labels.get(STACK) or service.name
+
+
+def dns_names(annotations: Annotations) -> list[str]:
+    """Return the DNS names that a service owns, such as shop_web and web.shop (overlay/desired/dns_records.py)."""
+    name, stack = annotations.name.lower(), annotations.labels.get(STACK, "").lower()
+    return [name, f"{name.removeprefix(f'{stack}_')}.{stack}"] if stack else [name]

@@ -5,11 +5,11 @@ import copy
 from collections.abc import Mapping
 
 from flota.manager.access.permissions import stack_of
-from flota.manager.access.traffic_rights import TASK_NAMES, dns_names
+from flota.manager.access.traffic_rights import TASK_NAMES
 from flota.manager.operations.admission.name_claims import added_names, needs_admin
 from flota.manager.store import Store
 from flota.rpc.auth.callers import Caller
-from flota.specs.access.ownership import ADDED_NAMES
+from flota.specs.access.ownership import ADDED_NAMES, dns_names
 from flota.specs.findings import Finding
 from flota.specs.networks.network_options import CEDED_CLAIM
 from flota.stacks.model import Stack

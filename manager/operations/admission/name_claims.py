@@ -48,8 +48,9 @@ def _reclaim_own_name(tx: Transaction, spec: ServiceSpec, network_id: str) -> No
     if network is None or not name.startswith(f"{stack}_") or network.spec.annotations.name.startswith(f"{stack}_"):
         return
     key = f"{network_id}/{name.lower()}"
-    for other in [other for other in tx.services.by("network", network_id) if key in other.name_claims]:
-        if name.lower() in added_names(other) and stack_of(other.spec.annotations) != stack:
+    for other in tx.services.by("name_claim", key):
+        is_neighbour = any(one.target == network_id for one in other.spec.task.networks)
+        if is_neighbour and name.lower() in added_names(other) and stack_of(other.spec.annotations) != stack:
             changed = copy.deepcopy(other)
             changed.name_claims[key] = CEDED_CLAIM
             tx.update(changed)

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from flota.manager.access.permissions import known_stacks
 from flota.manager.access.volume_rights import admit_volume
 from flota.manager.clocks.clock import SystemClock
 from flota.manager.operations.services import services
@@ -13,6 +14,7 @@ from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.specs.access.ownership import SHARED, STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.local_pb2 import CreateVolumeRequest
+from flota.v1.objects_pb2 import Service
 from flota.v1.volumes_pb2 import CreateNodeVolumeRequest, ListNodeVolumesRequest, PruneNodeVolumesRequest
 from flota.worker.volumes import calls
 from flota.worker.volumes.store import Volumes
@@ -199,3 +201,15 @@ async def test_the_volume_of_an_operator_of_all_stacks_gets_no_stack(swarm):
     request = CreateVolumeRequest(name="data")
     admit_volume(swarm.store.trial(), Caller(Kind.CALLER_USER, user="ann", user_role=OPERATOR), request)
     assert not request.labels
+
+
+async def test_a_transaction_knows_the_stacks_that_its_own_writes_add_and_remove(swarm):
+    for name, stack in (("a", "gone"), ("b", "kept"), ("c", "kept")):
+        await swarm.create("", name, stack=stack)
+    tx = swarm.store.trial()
+    for name, stack in (("d", "added"), ("e", "fleeting")):
+        tx.create(Service(id=name, spec=spec(name, stack=stack)))
+    for name in "abe":
+        tx.remove(tx.services.by_name(name))
+    assert known_stacks(tx) == {"kept", "added", "shop", "blog"}
+    assert known_stacks(swarm.store) == {"gone", "kept", "shop", "blog"}
