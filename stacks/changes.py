@@ -27,6 +27,8 @@ ROTATED, PRUNED = "secret rotated", "object pruned"
 _GOAL_WORDS = {Goal.STARTED: "has started", Goal.HEALTHY: "is healthy", Goal.COMPLETED: "is complete"}
 # Bytes reserved for the fields that a revision gets when it is recorded.
 _REVISION_HEAD = 1024
+# A failure names this many services. It is stored several times.
+_MAX_NAMED = 100
 
 
 def deploy_changes(
@@ -256,7 +258,8 @@ def convergence_event(services: Iterable[Service]) -> StackEvent:
 
 def not_deployed(names: Sequence[str]) -> str:
     """Return a message such as "web, db are not deployed"."""
-    return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} not deployed"
+    more = f" and {len(names) - _MAX_NAMED:,} more" if len(names) > _MAX_NAMED else ""
+    return f"{', '.join(names[:_MAX_NAMED])}{more} {'is' if len(names) == 1 else 'are'} not deployed"
 
 
 def with_hint(kind: str, message: str, reason: Reason | None) -> str:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from flota.stacks.translation.builds import Build
 
 # More than a Compose project can declare (compose/limits.py).
-MAX_OBJECTS = 60_000
+MAX_OBJECTS, MAX_REQUEST_BYTES = 60_000, 256 << 20
 # A Compose source above this size is not stored.
 MAX_SOURCE_BYTES = 256 << 10
 _MAX_WARNINGS, _MAX_WARNING = 50, 500

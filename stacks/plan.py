@@ -26,7 +26,7 @@ from flota.specs.versions import (
     activation,
     age_order,
     current,
-    family,
+    families,
     full_name,
     is_activated,
     name_of,
@@ -217,6 +217,7 @@ class _FilePlanner:
         self._since = since
         self._mounted = {kind: state.mounted(kind) for kind in KINDS}
         # By kind and name.
+        self._families: dict[str, dict[str, list[Any]]] = {kind: families(state.files(kind).values()) for kind in KINDS}
         self.versions: dict[str, dict[str, str]] = {kind: {} for kind in KINDS}
         for (kind, name), version in state.resolved.items():
             self.versions[kind][name] = version
@@ -234,11 +235,17 @@ class _FilePlanner:
             if GENERATED in secret.annotations.labels:
                 chosen = choose_generated(secret.annotations.name, state.secrets, self._mounted["secret"])
             else:
-                chosen = choose_secret(secret, state.secrets, same_secret)
+                chosen = choose_secret(
+                    secret, state.secrets, self._family("secret", secret.annotations.name), same_secret
+                )
             yield self._step("secret", secret, chosen)
         for config in self._stack.configs:
-            chosen = choose_config(config, state.configs)
-            yield self._step("config", config, chosen, _content(config, state.configs, chosen))
+            versions = self._family("config", config.annotations.name)
+            chosen = choose_config(config, state.configs, versions)
+            yield self._step("config", config, chosen, _content(config, versions, chosen))
+
+    def _family(self, kind: str, name: str) -> list[Any]:
+        return self._families[kind].get(name, [])
 
     def restoring_steps(self) -> Iterator[Step]:
         """Yield the steps of a rollback that make the revision's versions current again. A rotation is no drift."""
@@ -264,7 +271,7 @@ class _FilePlanner:
             return self._relabel(kind, spec, objects[chosen.name])
         if not chosen.rotates:
             return Step(kind, name, "create", spec=spec)
-        earlier = family(name, objects.values())
+        earlier = self._family(kind, name)
         version = copy.deepcopy(spec)
         version.annotations.name = chosen.name
         version.annotations.labels.update({OBJECT: name} | activation(earlier) | restriction_of(earlier))
@@ -290,7 +297,7 @@ class _FilePlanner:
 
     def _activation(self, kind: str, version: File) -> dict[str, str]:
         """Return the label that puts `version` into effect; nothing if that is not needed."""
-        versions = family(name_of(version), self._state.files(kind).values())
+        versions = self._family(kind, name_of(version))
         if len(versions) < 2:
             return {}
         if is_activated(versions):
@@ -486,9 +493,8 @@ def _network(name: str, deployed: StackState, stack: Stack, spec: Any) -> Step:
     return Step("network", name, "same")
 
 
-def _content(spec: ConfigSpec, deployed: Mapping[str, Config], chosen: Chosen) -> tuple[Change, ...]:
+def _content(spec: ConfigSpec, versions: list[Config], chosen: Chosen) -> tuple[Change, ...]:
     """A config's current and requested content, if both are text."""
-    versions = family(spec.annotations.name, deployed.values())
     if not chosen.rotates or not versions:
         return ()
     try:

@@ -1,7 +1,7 @@
 """Chooses the version (flota/specs/versions.py) for the content that a file gives a secret or config. Pure."""
 
 import copy
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from flota.specs.access.ownership import BACKUP_SECRET
@@ -37,9 +37,13 @@ def unwanted[T: (Secret, Config)](objects: Mapping[str, T], wanted: Collection[s
     return {name: obj for name, obj in objects.items() if name_of(obj) not in plain and name not in plain}
 
 
-def choose[T: (Secret, Config)](name: str, objects: Mapping[str, T], same: Callable[[T], bool]) -> Chosen:
-    """The version of `name` with the requested content (compared by `same`), or the name of a new one."""
-    versions = family(name, objects.values())
+def choose[T: (Secret, Config)](
+    name: str, objects: Mapping[str, T], versions: Sequence[T], same: Callable[[T], bool]
+) -> Chosen:
+    """The version of `name` with the requested content (compared by `same`), or the name of a new one.
+
+    `versions` is the name's family among `objects`.
+    """
     for each in sorted(versions, key=lambda version: version is not current(versions)):
         if same(each):
             return Chosen(each.spec.annotations.name, True, False)
@@ -52,14 +56,17 @@ def choose[T: (Secret, Config)](name: str, objects: Mapping[str, T], same: Calla
 
 
 def choose_secret(
-    spec: SecretSpec, objects: Mapping[str, Secret], same: Callable[[Secret, SecretSpec], bool]
+    spec: SecretSpec,
+    objects: Mapping[str, Secret],
+    versions: Sequence[Secret],
+    same: Callable[[Secret, SecretSpec], bool],
 ) -> Chosen:
     """Choose a secret's version. `same` compares its content with a spec's, because secrets cannot be read back."""
 
     def fits(secret: Secret) -> bool:
         return secret.spec.template_driver == spec.template_driver and same(secret, spec)
 
-    return choose(spec.annotations.name, objects, fits)
+    return choose(spec.annotations.name, objects, versions, fits)
 
 
 def choose_generated(name: str, objects: Mapping[str, Secret], used: Collection[str]) -> Chosen:
@@ -72,12 +79,12 @@ def choose_generated(name: str, objects: Mapping[str, Secret], used: Collection[
     return Chosen(name, name in objects, False) if best is None else Chosen(best.spec.annotations.name, True, False)
 
 
-def choose_config(spec: ConfigSpec, objects: Mapping[str, Config]) -> Chosen:
+def choose_config(spec: ConfigSpec, objects: Mapping[str, Config], versions: Sequence[Config]) -> Chosen:
 
     def fits(config: Config) -> bool:
         return config.spec.template_driver == spec.template_driver and config.spec.data == spec.data
 
-    return choose(spec.annotations.name, objects, fits)
+    return choose(spec.annotations.name, objects, versions, fits)
 
 
 def labels_wanted(spec: SecretSpec | ConfigSpec, obj: Secret | Config) -> dict[str, str]:

@@ -45,7 +45,7 @@ _DOUBLED_ENDING = ("begin", "cancel", "commit", "forget", "plan", "run", "set", 
 
 def action_of(method: str) -> str:
     """Return "building an image" for BuildImage, or for that call's path."""
-    name = method.rpartition("/")[2]
+    name = method.rpartition("/")[2].removesuffix("InParts")
     if name in _ACTIONS:
         return _ACTIONS[name]
     verb, _, noun = re.sub("(?<=.)(?=[A-Z])", " ", name).lower().partition(" ")

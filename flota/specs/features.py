@@ -40,6 +40,8 @@ GO_SLICES = Feature(6, "Go's meaning of the template function slice")
 FIREWALL_DECIDES = Feature(13, "a final list of the ports that bypass firewalls")
 
 RECORDED_OUTPUT = Feature(14, "a program's output in the record of an error")
+# Transactions that the records of a stack make larger than the limit, and their compression.
+LARGE_STACKS = Feature(14, "a stack of this size")
 
 
 def supports(subject: Cluster | Node | None, feature: Feature) -> bool:

@@ -85,6 +85,14 @@ def family[T: File](name: str, objects: Iterable[T]) -> list[T]:
     return sorted((obj for obj in claiming if owners == {owner_of(obj)}), key=age_order, reverse=True)
 
 
+def families[T: File](objects: Iterable[T]) -> dict[str, list[T]]:
+    """Return the `family` of every name."""
+    claiming: dict[str, list[T]] = {}
+    for obj in objects:
+        claiming.setdefault(name_of(obj), []).append(obj)
+    return {name: family(name, each) for name, each in claiming.items()}
+
+
 def with_number(names: Iterable[str]) -> list[str]:
     """Return the names that may be those of later versions."""
     return sorted(filter(_NUMBERED.fullmatch, names))

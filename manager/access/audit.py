@@ -140,7 +140,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
         """Record the start of a call. Call the returned function with the call's error, or with "" on success."""
         is_removed = bool(caller.user) and not caller.user_role
         resumes = isinstance(request, SuspendStackRequest) and not request.suspended
-        name = "ResumeStack" if resumes else method.path.rpartition("/")[2]
+        name = "ResumeStack" if resumes else method.path.rpartition("/")[2].removesuffix("InParts")
         # A dry run changes nothing, so it is recorded only if it is refused.
         call = _OpenCall(name, recorded=getattr(request, "dry_run", False))
         _open_call.set(call)

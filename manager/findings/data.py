@@ -54,6 +54,8 @@ def ended_protection(
 
     Those of a removed service go on if one of the `changed` services has them.
     """
+    if not (before.backups or any(map(is_copied, before.task.container.mounts))):
+        return
     heirs = list(filter(None, changed)) if after is None else [after]
     kept_plans = {key: plan for heir in heirs for key, plan in _backup_plans(heir).items()}
     for (volume, target), plan in _backup_plans(before).items():

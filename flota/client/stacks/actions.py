@@ -21,6 +21,7 @@ from flota.client.findings import findings_of
 from flota.client.images.image_pins import keep_mounts_pinned, pin_all
 from flota.client.images.registry_auth import credentials_for
 from flota.client.routing import route_hosts
+from flota.client.stacks import sending
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, judged, services_of
@@ -45,6 +46,7 @@ async def plan(
     session: Session, stack: Stack, options: Options = _DEFAULTS, *, is_attempt: bool = False
 ) -> tuple[DeployPlan, list[str]]:
     """Return the plan for deploying `stack`, and its findings. The audit log has the refusal of an attempt."""
+    await sending.check_leader(session, stack)
     stack, warnings, _ = await _with_digests(session, stack, options)
     warnings[:0] = _of_files(stack)
     made, more = await _ask_for_plan(session, stack.name, _input(stack, options), is_attempt=is_attempt)
@@ -53,6 +55,7 @@ async def plan(
 
 async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[DeployPlan, list[str]]:
     """Return the plan for a rollback to `revision`, and warnings."""
+    await sending.check_leader(session, stack_of(name, revision))
     return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
 
 
@@ -64,6 +67,7 @@ async def deploy(
     Raises NotResolved at the end if a service has kept its image because the registry failed.
     """
     reporter = reporter or SessionReporter(session)
+    await sending.check_leader(session, stack)
     await check_not_handed_back(session, stack.name)
     await check_applied(session, stack)
     for finding in (*_of_files(stack), *await left_in_docker(session, stack)):
@@ -88,7 +92,7 @@ async def deploy(
             source=options.source,
             plan_digest=options.plan_digest,
         )
-        return (await session.control.ApplyStack(request)).run_id
+        return (await sending.apply(session, request)).run_id
 
     await _run(session, stack, options, reporter, call)
     if unresolved and not options.accepts_present_images:
@@ -108,6 +112,7 @@ async def roll_back(
     """Restore the services of `revision`, and remove the others."""
     reporter = reporter or SessionReporter(session)
     stack = stack_of(name, revision)
+    await sending.check_leader(session, stack)
     await check_external(session, stack, "is needed")
 
     async def call(run_options: api.RunOptions) -> str:
@@ -231,7 +236,7 @@ async def check_external(session: Session, stack: Stack, why: str) -> None:
 async def _ask_for_plan(
     session: Session, name: str, given: api.DeployInput, *, is_attempt: bool = False
 ) -> tuple[DeployPlan, list[str]]:
-    answer = await session.control.PlanStack(api.PlanStackRequest(name=name, input=given, is_attempt=is_attempt))
+    answer = await sending.ask_for_plan(session, api.PlanStackRequest(name=name, input=given, is_attempt=is_attempt))
     return DeployPlan.from_message(name, answer.plan), list(findings_of(answer.plan))
 
 

@@ -99,7 +99,10 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     spec = type(old.spec)()
     spec.CopyFrom(old.spec)
     by_name = {one.spec.annotations.name: one for one in getattr(tables, kind).values()}
-    name = spec.annotations.name = choose(versions.name_of(old), by_name, lambda _: False).name
+    plain = versions.name_of(old)
+    name = spec.annotations.name = choose(
+        plain, by_name, versions.family(plain, by_name.values()), lambda _: False
+    ).name
     spec.annotations.labels.pop(FINGERPRINT, None)
     spec.annotations.labels[versions.OBJECT] = versions.name_of(old)
     earlier = versions.family(versions.name_of(old), by_name.values())

@@ -108,6 +108,7 @@ class Stability:
                 self._moved[id] = stamp, now
             if observer is not None:
                 self._show(id, observer)
+            yield
 
     def is_over(self) -> bool:
         """Whether the last `observe` found the awaited services stable. Raises Stuck."""

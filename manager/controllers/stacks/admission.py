@@ -16,6 +16,7 @@ from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
 from flota.manager.controllers.stacks import evidence, lock, members, queues, release, supplied_inputs
 from flota.manager.controllers.stacks.findings import limited, of_deploy, remember_notes
+from flota.manager.controllers.stacks.former_leaders import check_resumable
 from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.order import in_release_order
 from flota.manager.controllers.stacks.planning import Planned, first_refusal, make_plan, state_of, versions_of
@@ -150,6 +151,7 @@ class Submission:
             return made
 
         changes = await asyncio.to_thread(work)
+        await asyncio.to_thread(check_resumable, self.store.trial(), changes)
         findings = await of_deploy(self.store, await self._try(planned.state, changes), self.op, planned)
         if self.since is not None and self.since.rolled_back and not goes_back:
             run.left_rolled_back[:] = await asyncio.to_thread(

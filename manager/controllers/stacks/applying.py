@@ -60,7 +60,7 @@ def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) ->
             op,
             change,
             lambda text: run.events.add(kind=StackEvent.KIND_WARNING, text=f"{what}: {text}"),
-            [one.name for one in run.deployed],
+            [one.name for one in run.deployed] if change.service.task.container.mounts else (),
         )
     except Unproven as error:
         raise FailedPrecondition(f"{what}: {error}, which was not required when the deploy began") from None

@@ -1,5 +1,6 @@
 """The passwords and registry logins of a deploy: those that it takes from running services, and those it hides."""
 
+import asyncio
 import json
 from dataclasses import replace
 
@@ -15,7 +16,9 @@ from flota.stacks.plan import DeployPlan, Step
 from flota.v1.objects_pb2 import Service
 
 
-def add_credentials(tx: Transaction, caller: Caller, stack: Stack, state: StackState, *, inherits_logins: bool) -> None:
+async def add_credentials(
+    tx: Transaction, caller: Caller, stack: Stack, state: StackState, *, inherits_logins: bool
+) -> None:
     """Restore what was hidden in the stack's specs. With `inherits_logins`, give new services the stack's login."""
     for spec in stack.services:
         container = spec.task.container
@@ -25,6 +28,7 @@ def add_credentials(tx: Transaction, caller: Caller, stack: Stack, state: StackS
                 passwords.restore(spec.task, service.spec.task)
         elif inherits_logins and not container.registry_auth:
             container.registry_auth = stack_login(tx, caller, spec)
+        await asyncio.sleep(0)
 
 
 def without_passwords(plan: DeployPlan, caller: Caller, state: StackState) -> DeployPlan:

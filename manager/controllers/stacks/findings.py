@@ -1,7 +1,8 @@
 """The findings of a deploy or rollback: each with its line in the files, and without the notes of earlier deploys."""
 
+import asyncio
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from flota.manager.controllers.stacks.planning import Planned
 from flota.manager.controllers.stacks.rotations import of_versions
@@ -28,19 +29,23 @@ async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Plann
     forecast = await of_changes(tx, op, list(changes.values()), is_deploy=True)
     stack = planned.stack
     shown = set((tx.stacks.by_name(stack.name) or Stack()).shown_notes)
-    rotated = [*of_versions(store, tx, planned.plan, planned.state), *withdrawn_certificates(store, tx)]
-    located = map(stack.located, (*forecast, *_of_kept_logins(tx, planned)))
+    rotated = [*await of_versions(store, tx, planned.plan, planned.state), *withdrawn_certificates(store, tx)]
+    located = map(stack.located, (*forecast, *await _of_kept_logins(tx, planned)))
     findings = by_severity([*planned.warnings, *rotated, *unexpected_runs(planned), *located, *stack.notes])
     new = [finding for finding in findings if finding.severity > Severity.NOTE or _digest(finding) not in shown]
     return limited(new)
 
 
-def _of_kept_logins(tx: Transaction, planned: Planned) -> Iterator[Finding]:
+async def _of_kept_logins(tx: Transaction, planned: Planned) -> list[Finding]:
     """Name the services that keep their login, although the deploy asks for another."""
+    findings = []
     for step in planned.plan.steps:
-        if not isinstance(step.spec, ServiceSpec) or (service := tx.services.by_name(step.name)) is None:
+        if not isinstance(step.spec, ServiceSpec) or not step.spec.task.container.registry_auth:
             continue
-        yield from (finding.but(service=step.name) for finding in ignored_login(step.spec, service.spec))
+        if (service := tx.services.by_name(step.name)) is not None:
+            findings += [finding.but(service=step.name) for finding in ignored_login(step.spec, service.spec)]
+        await asyncio.sleep(0)
+    return findings
 
 
 def limited(findings: list[Finding]) -> list[Finding]:

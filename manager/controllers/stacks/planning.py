@@ -159,7 +159,7 @@ class _Planner:
     async def complete(self, *, inherits_logins: bool) -> None:
         """Complete the stack with what the caller may have, and validate it."""
         stack, services = self.stack, self.state.services
-        add_credentials(self.tx, self._caller, stack, self.state, inherits_logins=inherits_logins)
+        await add_credentials(self.tx, self._caller, stack, self.state, inherits_logins=inherits_logins)
         if not is_admin(self._caller):
             self.warnings += withhold_host_network(stack, services)
         self.warnings += await withhold_names(self.store, self._caller, stack, services)

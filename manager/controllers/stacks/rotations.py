@@ -1,5 +1,6 @@
 """Resolves the external secrets and configs of a deploy, and reports what the deploy does to their versions."""
 
+import asyncio
 import copy
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -149,15 +150,19 @@ def _replace_failed_version(tx: Transaction, kind: str, version: File, of_failed
         tx.update(activated)
 
 
-def of_versions(store: Store, tx: Transaction, plan: DeployPlan, state: StackState) -> Iterator[Finding]:
+async def of_versions(store: Store, tx: Transaction, plan: DeployPlan, state: StackState) -> list[Finding]:
     """Warn of older values that return, and of the consumers that a rotation leaves behind.
 
     The plan has been applied to the trial `tx`, but not to `store`.
     """
+    if not plan.versions:
+        return []
     specs = [service.spec for service in tx.services.by("stack", plan.stack)]
-    used = {kind: named_by(specs, kind) for kind in KINDS}
-    dropped = {kind: _live_names(state, kind) - used[kind] for kind in KINDS}
+    used = {kind: await asyncio.to_thread(named_by, specs, kind) for kind in KINDS}
+    dropped = {kind: await asyncio.to_thread(_live_names, state, kind) - used[kind] for kind in KINDS}
+    findings = []
     for listed in plan.versions:
+        await asyncio.sleep(0)
         kind, _, name = listed.partition(" ")
         if (version := table_of(tx, kind).by_name(name)) is None:
             continue
@@ -165,8 +170,9 @@ def of_versions(store: Store, tx: Transaction, plan: DeployPlan, state: StackSta
         if (former := _displaced_by(store, tx, kind, version)) is not None:
             replaced.add(full_name(former))
             for consumer in outdated_consumers(tx, kind, name_of(version)):
-                yield Finding(consumer.text, remedy=str(consumer.fix))
-        yield from _of_older_value(store, tx, kind, version, replaced)
+                findings.append(Finding(consumer.text, remedy=str(consumer.fix)))
+        findings += _of_older_value(store, tx, kind, version, replaced)
+    return findings
 
 
 def _displaced_by(store: Store, tx: Transaction, kind: str, version: File) -> File | None:

@@ -30,6 +30,8 @@ from flota.v1.types_pb2 import NodeState
 # After each check, sleep for _REST seconds plus _REST_PER_TASK for each task, so that a large stack does not overload
 # the leader.
 _REST, _REST_PER_TASK = 0.01, 0.0002
+# The services that are read again in one turn of the event loop.
+_AT_ONCE = 200
 
 
 def convergence_of(store: Store, service: Service, deployed: StackRun.DeployedService | None) -> Convergence:
@@ -75,7 +77,9 @@ async def until_over(
             judge = Judge(store, wait, services, clock.now(), timeout)
             while True:
                 changes.drain()
-                for id, convergence in services.items():
+                for number, (id, convergence) in enumerate(services.items(), 1):
+                    if number % _AT_ONCE == 0:
+                        await asyncio.sleep(0)
                     _refresh(store, convergence)
                     # The orchestrator may not have stored a rollout yet.
                     convergence.stored = store.rollouts.get(id) or await _evaluate(store, convergence, clock.now())

@@ -306,6 +306,16 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_stack__pb2.ApplyStackRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_stack__pb2.ApplyStackResponse.FromString,
                 _registered_method=True)
+        self.PlanStackInParts = channel.stream_unary(
+                '/flota.v1.Control/PlanStackInParts',
+                request_serializer=flota_dot_v1_dot_stack__pb2.PlanStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
+                _registered_method=True)
+        self.ApplyStackInParts = channel.stream_unary(
+                '/flota.v1.Control/ApplyStackInParts',
+                request_serializer=flota_dot_v1_dot_stack__pb2.ApplyStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.ApplyStackResponse.FromString,
+                _registered_method=True)
         self.RollbackStack = channel.unary_unary(
                 '/flota.v1.Control/RollbackStack',
                 request_serializer=flota_dot_v1_dot_stack__pb2.RollbackStackRequest.SerializeToString,
@@ -748,6 +758,19 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PlanStackInParts(self, request_iterator, context):
+        """For a request above 16 MiB. The first message has all but the stack's objects, and the others add those.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ApplyStackInParts(self, request_iterator, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RollbackStack(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1142,6 +1165,16 @@ def add_ControlServicer_to_server(servicer, server):
             ),
             'ApplyStack': grpc.unary_unary_rpc_method_handler(
                     servicer.ApplyStack,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.ApplyStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.ApplyStackResponse.SerializeToString,
+            ),
+            'PlanStackInParts': grpc.stream_unary_rpc_method_handler(
+                    servicer.PlanStackInParts,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.SerializeToString,
+            ),
+            'ApplyStackInParts': grpc.stream_unary_rpc_method_handler(
+                    servicer.ApplyStackInParts,
                     request_deserializer=flota_dot_v1_dot_stack__pb2.ApplyStackRequest.FromString,
                     response_serializer=flota_dot_v1_dot_stack__pb2.ApplyStackResponse.SerializeToString,
             ),
@@ -2680,6 +2713,60 @@ class Control:
             request,
             target,
             '/flota.v1.Control/ApplyStack',
+            flota_dot_v1_dot_stack__pb2.ApplyStackRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.ApplyStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanStackInParts(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/flota.v1.Control/PlanStackInParts',
+            flota_dot_v1_dot_stack__pb2.PlanStackRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ApplyStackInParts(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/flota.v1.Control/ApplyStackInParts',
             flota_dot_v1_dot_stack__pb2.ApplyStackRequest.SerializeToString,
             flota_dot_v1_dot_stack__pb2.ApplyStackResponse.FromString,
             options,

@@ -105,6 +105,9 @@ class ControlStub:
     PlanStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]
     QueueForStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.QueueForStackRequest, _stack_pb2.QueueForStackResponse]
     ApplyStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]
+    PlanStackInParts: _grpc.StreamUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]
+    """For a request above 16 MiB. The first message has all but the stack's objects, and the others add those."""
+    ApplyStackInParts: _grpc.StreamUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]
     RollbackStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]
     DecideRelease: _grpc.UnaryUnaryMultiCallable[_stack_pb2.DecideReleaseRequest, _stack_pb2.DecideReleaseResponse]
@@ -201,6 +204,9 @@ class ControlAsyncStub(ControlStub):
     PlanStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]  # type: ignore[assignment]
     QueueForStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.QueueForStackRequest, _stack_pb2.QueueForStackResponse]  # type: ignore[assignment]
     ApplyStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]  # type: ignore[assignment]
+    PlanStackInParts: _aio.StreamUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]  # type: ignore[assignment]
+    """For a request above 16 MiB. The first message has all but the stack's objects, and the others add those."""
+    ApplyStackInParts: _aio.StreamUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]  # type: ignore[assignment]
     RollbackStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]  # type: ignore[assignment]
     RemoveStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]  # type: ignore[assignment]
     DecideRelease: _aio.UnaryUnaryMultiCallable[_stack_pb2.DecideReleaseRequest, _stack_pb2.DecideReleaseResponse]  # type: ignore[assignment]
@@ -610,6 +616,21 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     def ApplyStack(
         self,
         request: _stack_pb2.ApplyStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.ApplyStackResponse, _abc.Awaitable[_stack_pb2.ApplyStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PlanStackInParts(
+        self,
+        request_iterator: _MaybeAsyncIterator[_stack_pb2.PlanStackRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.PlanStackResponse, _abc.Awaitable[_stack_pb2.PlanStackResponse]]:
+        """For a request above 16 MiB. The first message has all but the stack's objects, and the others add those."""
+
+    @_abc_1.abstractmethod
+    def ApplyStackInParts(
+        self,
+        request_iterator: _MaybeAsyncIterator[_stack_pb2.ApplyStackRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_stack_pb2.ApplyStackResponse, _abc.Awaitable[_stack_pb2.ApplyStackResponse]]: ...
 

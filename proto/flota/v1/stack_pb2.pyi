@@ -752,7 +752,7 @@ class StoredRevision(_message.Message):
     outcome: _builtins.str
     """"converged", or the reason why the deploy did not converge; empty for a detached deploy."""
     content: _builtins.bytes
-    """The StackRevision, compressed with zlib."""
+    """The StackRevision, compressed with zlib, or with zstd if that would leave 1,000 KiB or more."""
     incomplete: _builtins.bool
     """The deploy has not reached all services. The next revision replaces this one, so that no rollback returns to it."""
     limits_templates: _builtins.bool
@@ -1569,6 +1569,7 @@ class DeployInput(_message.Message):
     PRUNE_FIELD_NUMBER: _builtins.int
     RESOLVE_IMAGE_FIELD_NUMBER: _builtins.int
     INHERITS_LOGINS_FIELD_NUMBER: _builtins.int
+    LATER_PARTS_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """Roll back to this revision; services that it lacks are removed."""
     prune: _builtins.bool
@@ -1577,6 +1578,8 @@ class DeployInput(_message.Message):
     """always (default), changed or never. With the last two a service keeps its digest while it names the same image."""
     inherits_logins: _builtins.bool
     """A new service without a registry login gets the stack's login for its registry."""
+    later_parts: _builtins.int
+    """In the first message of PlanStackInParts and ApplyStackInParts: how many messages follow."""
     @_builtins.property
     def spec(self) -> Global___StackSpec: ...
     def __init__(
@@ -1587,10 +1590,11 @@ class DeployInput(_message.Message):
         prune: _builtins.bool = ...,
         resolve_image: _builtins.str = ...,
         inherits_logins: _builtins.bool = ...,
+        later_parts: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "revision", b"revision", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "inherits_logins", b"inherits_logins", "prune", b"prune", "resolve_image", b"resolve_image", "revision", b"revision", "spec", b"spec"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "inherits_logins", b"inherits_logins", "later_parts", b"later_parts", "prune", b"prune", "resolve_image", b"resolve_image", "revision", b"revision", "spec", b"spec"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_desired: _TypeAlias = _typing.Literal["spec", "revision"]  # noqa: Y015
     _WhichOneofArgType_desired: _TypeAlias = _typing.Literal["desired", b"desired"]  # noqa: Y015

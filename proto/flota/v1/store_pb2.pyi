@@ -232,6 +232,9 @@ class StoreTransaction(_message.Message):
 
     ACTIONS_FIELD_NUMBER: _builtins.int
     PROPOSED_AT_FIELD_NUMBER: _builtins.int
+    COMPRESSED_FIELD_NUMBER: _builtins.int
+    compressed: _builtins.bytes
+    """In place of the other fields: a large StoreTransaction, compressed with zstd. From feature level 14."""
     @_builtins.property
     def actions(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoreAction]: ...
     @_builtins.property
@@ -243,10 +246,11 @@ class StoreTransaction(_message.Message):
         *,
         actions: _abc.Iterable[Global___StoreAction] | None = ...,
         proposed_at: _timestamp_pb2.Timestamp | None = ...,
+        compressed: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["proposed_at", b"proposed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "proposed_at", b"proposed_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "compressed", b"compressed", "proposed_at", b"proposed_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,6 +1,7 @@
 """The store, with single-member consensus."""
 
 import asyncio
+import os
 from collections.abc import Callable
 
 import pytest
@@ -19,7 +20,8 @@ from flota.manager.store import (
 from flota.manager.store.schema import KINDS, word_of
 from flota.manager.store.watch import Event, WatchHub
 from flota.rpc.errors import NotFound, Unavailable
-from flota.v1.objects_pb2 import Config, Node, Service, ServiceHistory, Task
+from flota.v1.objects_pb2 import Cluster, Config, Node, Service, ServiceHistory, Task
+from flota.v1.stack_pb2 import StackBatch, StackRun
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import TaskState, Version
 
@@ -383,3 +385,43 @@ def test_large_events_are_kept_only_up_to_a_size() -> None:
     kept = hub.open((), after=hub.complete_since).drain()
     assert 20 < len(kept) < 40
     assert [event.index for event in kept] == list(range(hub.complete_since + 1, 101))
+
+
+@pytest.mark.parametrize(("level", "is_compressed"), [(13, False), (14, True)])
+async def test_a_stacks_run_may_exceed_the_limit_and_is_compressed_once_all_managers_can_read_that(
+    level: int, is_compressed: bool
+) -> None:
+    store, entries = Store(), []
+
+    class Recording(LocalProposer):
+        async def propose(self, data: bytes) -> object:
+            entries.append(data)
+            return await super().propose(data)
+
+    Recording(store)
+    await store.update(lambda tx: tx.create(Cluster(id="c", feature_level=level)))
+    names = [f"shop_{number:060}" for number in range(30_000)]
+    await store.update(lambda tx: tx.create(StackRun(id="r", pending_services=names)))
+    assert (len(entries[-1]) < 1_500_000, store.stack_runs.get("r").pending_services) == (is_compressed, names)
+    with pytest.raises(TransactionTooLarge, match="a log entry of"):
+        await store.update(lambda tx: tx.create(StackBatch(id="b", changes=[{"revision": os.urandom(8 << 20)}])))
+
+
+def test_a_transaction_finds_its_writes_by_their_latest_keys(store: Store) -> None:
+    def config(id: str, name: str, stack: str) -> Config:
+        return Config(id=id, spec={"annotations": {"name": name, "labels": {"com.docker.stack.namespace": stack}}})
+
+    def found() -> tuple[dict, list[str]]:
+        by_stack = {stack: [one.id for one in tx.configs.by("stack", stack)] for stack in tx.configs.keys_in("stack")}
+        return by_stack, [name for name in "abc" if tx.configs.by_name(name)]
+
+    asyncio.run(store.update(lambda tx: tx.create(config("1", "a", "shop"))))
+    tx = store.trial()
+    tx.create(config("2", "b", "shop"))
+    assert found() == ({"shop": ["1", "2"]}, ["a", "b"])
+    tx.update(config("2", "c", "blog"))
+    assert found() == ({"shop": ["1"], "blog": ["2"]}, ["a", "c"])
+    tx.remove(tx.configs.get("1"))
+    assert found() == ({"blog": ["2"]}, ["c"])
+    tx.remove(tx.configs.get("2"))
+    assert found() == ({}, [])

@@ -1,0 +1,111 @@
+"""Stacks that exceed the limit of a request or of a transaction, and what releases before 0.12.0 did with those."""
+
+import copy
+import random
+from pathlib import Path
+
+import pytest
+
+from flota.client.stacks import sending
+from flota.manager.control import stacks as calls
+from flota.manager.controllers.stacks import former_leaders
+from flota.manager.migrations import migrate
+from flota.manager.store import LocalProposer
+from flota.rpc.errors import InvalidArgument
+from flota.v1.stack_pb2 import ApplyStackRequest
+from tests.unit.cli.stacks import deploy, write
+from tests.unit.cli.test_stack_leader import call, image, names, request
+
+SNAPSHOT = Path(__file__).parents[2] / "released/0.11.0/large-stack.snapshot"
+
+
+def services(count, body="image: web"):
+    return f"x-body: &body {{{body}}}\nservices:\n" + "".join(f"  s{number}: *body\n" for number in range(count))
+
+
+def set_level(swarm, level):
+    cluster = copy.deepcopy(swarm.cluster.store.cluster)
+    cluster.feature_level = level
+    swarm.run(swarm.cluster.put(cluster))
+
+
+@pytest.fixture
+def in_parts(monkeypatch):
+    monkeypatch.setattr(sending, "_MAX_REQUEST_BYTES", 0)
+    monkeypatch.setattr(sending, "_PART_BYTES", 300)
+
+
+def test_the_revisions_that_0_11_0_kept_in_configs_are_adopted(swarm, flota, tmp_path):
+    store = swarm.cluster.store
+
+    async def upgrade():
+        store.restore([SNAPSHOT.read_bytes()], 100)
+        LocalProposer(store)
+        assert names(swarm, "configs") == ["shop.deploying", "shop.revision.2", "shop.revision.3"]
+        await migrate(store)
+
+    swarm.run(upgrade())
+    swarm.restart_stack_controller()
+    assert not names(swarm, "configs")
+    assert flota("stack", "history", "-q", "shop").lines == ["3", "2", "1"]
+    same = write(tmp_path, "services: {web: {image: 'web:3', secrets: [key]}}\nsecrets: {key: {content: v3}}")
+    assert deploy(flota, same, "--plan").status == 0
+    assert flota("stack", "rollback", "-d", "shop").status == 0
+    [secret] = swarm.cluster.service("shop_web").spec.task.container.secrets
+    assert (image(swarm), secret.secret_name) == ("web:2", "shop_key.2")
+    assert flota("stack", "history", "-q", "shop").lines == ["4", "3", "2", "1"]
+
+
+@pytest.mark.usefixtures("in_parts")
+def test_a_stack_in_parts_is_planned_and_deployed_whole(swarm, flota, tmp_path, monkeypatch):
+    file = write(tmp_path, services(5, "image: web, secrets: [k]") + "secrets: {k: {content: x}}")
+    assert deploy(flota, file, "--plan").lines[0] == "Stack shop: 7 to create"
+    with monkeypatch.context() as small:
+        small.setattr(calls, "MAX_REQUEST_BYTES", 500)
+        assert "stack shop has more than" in deploy(flota, file, "-d").err
+        assert not list(swarm.cluster.store.stack_runs)
+    assert deploy(flota, file, "-d").status == 0
+    assert (len(names(swarm, "services")), names(swarm, "secrets")) == (5, ["shop_k"])
+
+
+@pytest.mark.usefixtures("in_parts")
+def test_a_stream_that_ends_early_deploys_nothing(swarm):
+    async def without_last(parts: list[ApplyStackRequest]):
+        for part in parts[:-1]:
+            yield part
+
+    with pytest.raises(InvalidArgument, match="later parts"):
+        call(swarm, "ApplyStackInParts", without_last(sending._split(request(services(5)))))
+    assert not list(swarm.cluster.store.stack_runs)
+
+
+def test_a_leader_of_0_11_0_gets_only_the_stacks_that_it_can_deploy(swarm, flota, tmp_path, monkeypatch):
+    monkeypatch.setattr(sending, "_FORMER_MAX_OBJECTS", 2)
+    leader = copy.deepcopy(swarm.cluster.node("m1"))
+    leader.description.engine.version = "0.11.0"
+    swarm.run(swarm.cluster.put(leader))
+    assert "needs flota 0.12.0 on the managers" in deploy(flota, write(tmp_path, services(2)), "-d").err
+    assert not names(swarm, "services")
+    assert deploy(flota, write(tmp_path, services(1)), "-d").status == 0
+
+
+def test_a_run_that_0_11_0_could_not_resume_waits_for_the_feature_level(swarm, flota, tmp_path, monkeypatch):
+    monkeypatch.setattr(former_leaders, "_ALWAYS_RESUMED", 0)
+    monkeypatch.setattr(former_leaders, "MAX_TRANSACTION_BYTES", 2000)
+    set_level(swarm, 13)
+    assert deploy(flota, write(tmp_path, services(1)), "-d").status == 0
+    assert "needs flota 0.12.0 on all managers" in deploy(flota, write(tmp_path, services(8)), "-d").err
+    assert len(names(swarm, "services")) == 1
+    set_level(swarm, 14)
+    assert deploy(flota, write(tmp_path, services(8)), "-d").status == 0
+
+
+@pytest.mark.slow
+def test_a_revision_may_be_larger_than_a_config(swarm, flota, tmp_path):
+    # zlib cannot find the copies of this value, so it would need 1.3 MB.
+    value = random.Random(1).randbytes(50_000).hex()
+    for version in "12":
+        done = deploy(flota, write(tmp_path, services(24, f"image: 'x:{version}', environment: {{A: v{value}}}")), "-d")
+        assert (done.status, done.err) == (0, "")
+    assert flota("stack", "rollback", "-d", "shop").status == 0
+    assert {service.spec.task.container.image for service in swarm.cluster.store.services} == {"x:1"}
