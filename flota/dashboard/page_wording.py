@@ -94,6 +94,7 @@ def _instead_of(token: re.Match[str]) -> str:
     if (code := token["code"]) is None:
         return _INSTEAD_OF_FLAG.get(token[0], token[0])
     command = " ".join(code.removeprefix("flota ").split()[:2])
-    if command in _INSTEAD_OF_COMMAND and " --" not in code:
+    # A colon may mark output, which must stay marked.
+    if command in _INSTEAD_OF_COMMAND and " --" not in code and ":" not in code:
         return "use " * bool(token["run"]) + _INSTEAD_OF_COMMAND[command]
     return f"{token['run'] or ''}“{code}”"

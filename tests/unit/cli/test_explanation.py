@@ -14,4 +14,5 @@ def test_a_starting_task_says_what_it_waits_for(message: str, shown: str) -> Non
     task = answer.tasks.add().task
     task.desired_state = TaskState.TASK_STATE_RUNNING
     task.status.state, task.status.message = TaskState.TASK_STATE_STARTING, message
-    assert explanation(answer, {}, history=False, nodes=False).rstrip().endswith(f"starting, wanted running{shown}")
+    shown_lines = explanation(answer, {}, history=False, nodes=False)
+    assert "\n".join(shown_lines).rstrip().endswith(f"starting, wanted running{shown}")

@@ -14,7 +14,7 @@ from joserfc.jwk import ECKey, KeySet
 from yarl import URL
 
 from flota.client import services
-from flota.client.errors import Refused
+from flota.client.errors import NotConverged, Refused
 from flota.dashboard.access.authentication import SESSION_COOKIE
 from flota.dashboard.access.sign_on import verified
 from flota.dashboard.rendering import pages
@@ -111,7 +111,7 @@ async def test_lists_show_the_output_in_errors_only_to_the_operators_of_its_stac
 @pytest.mark.parametrize("stack", ["shop", "bank"])
 async def test_the_log_of_a_deploy_is_shown_only_to_the_stacks_operators(routed: Site, stack) -> None:
     async def work(job: Job) -> None:
-        job.fail("shop_db failed\n  its log says hunter2")
+        job.fail(NotConverged("shop_db failed", log=["its log says hunter2"]))
 
     await routed.server.app[JOBS].start("stack shop", work, routed.cluster.touch).task
     await log_in(routed, "ann", "operator", stack)

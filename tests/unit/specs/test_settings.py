@@ -215,7 +215,7 @@ def has_key(tree, key):
 
 
 def pretty(spec):
-    return pretty_service(Service(spec=spec), {})
+    return "\n".join(pretty_service(Service(spec=spec), {}))
 
 
 @with_flags(SERVICE_SETTINGS)

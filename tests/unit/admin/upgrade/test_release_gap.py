@@ -95,7 +95,7 @@ def test_the_printed_commands_suit_the_way_each_node_was_installed(errors, skipp
         Node(id=name, description={"engine": {"version": "0.10.0"}}, status={"state": NodeState.NODE_STATE_READY})
         for name in releases
     ]
-    refusal = gap_to("0.12.0", plan.Snapshot(nodes, releases), "").refusal
+    refusal = "\n".join(gap_to("0.12.0", plan.Snapshot(nodes, releases), "").refusal)
     assert apt in refusal
     assert ("apt install" in refusal, "upgrade --to 0.11.0" in refusal) == (bool(apt),) * 2
     for step in (f"skips {skipped},", "pip install git+FLOTA_URL@8f9f95b && flota setup", f"0.12.0 on {skipped},"):

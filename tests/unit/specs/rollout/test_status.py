@@ -319,7 +319,7 @@ def test_the_advice_after_an_update():
         # A completed update without a previous version leaves nothing to advise.
         web=update-completed | nothing
     """
-    check(table, lambda case: ", ".join(line.partition(":")[0] for line in updates.advice(case.web)))
+    check(table, lambda case: ", ".join(str(line).partition(":")[0] for line in updates.advice(case.web)))
 
 
 def test_the_times_of_a_rollout():
