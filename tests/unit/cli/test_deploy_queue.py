@@ -81,7 +81,7 @@ def test_only_the_first_in_the_queue_is_accepted(swarm):
     assert (poll(swarm, "ben").has_turn, poll(swarm, "ben").waits_for) == (False, "ann")
     assert poll(swarm, "cy", name="blog").has_turn, "other stacks do not wait"
     poll(swarm, "cy", name="blog", action=LEAVE)
-    assert call(swarm, "GetStack", GetStackRequest(name="shop")).locked_by == "ann", "large stacks wait, too"
+    assert call(swarm, "GetStack", GetStackRequest(name="shop")).locked_by == "ann"
     for ticket in ("ben", ""):
         with pytest.raises(OutOfSequence, match="ann is deploying stack shop"):
             apply(swarm, ticket)

@@ -1,4 +1,4 @@
-"""Stacks that the leader deploys: interrupted runs, old revisions, users' rights, large stacks."""
+"""Stacks that the leader deploys: interrupted runs, the history, and users' rights."""
 
 import asyncio
 import copy
