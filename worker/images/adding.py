@@ -1,11 +1,15 @@
 """Puts images into the store: pulled, loaded, imported, committed or built."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from concurrent.futures import Executor
 from dataclasses import replace
-from typing import BinaryIO
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import BinaryIO, cast
 
 from flota.base.background import to_the_end
+from flota.base.processes.own_memory import reusing_large_blocks
 from flota.base.wall_time import wall_time
 from flota.v1.local_pb2 import (
     Image,
@@ -13,16 +17,18 @@ from flota.v1.local_pb2 import (
 )
 from flota.worker.images.archives import archives
 from flota.worker.images.archives.archives import FoundImage
-from flota.worker.images.archives.contents import TarContents
+from flota.worker.images.archives.contents import Extent, TarContents
 from flota.worker.images.archives.importing import Import
-from flota.worker.images.archives.uploads import make_plain, receive
 from flota.worker.images.blocking import in_thread
 from flota.worker.images.committing import Commit, CommitOptions
 from flota.worker.images.errors import as_api_errors
 from flota.worker.images.index.index import ImageRecord
 from flota.worker.images.index.index_store import IndexStore
+from flota.worker.images.layers.compression import HEAD_SIZE, is_compressed, plain
 from flota.worker.images.layers.layers import Layers
 from flota.worker.images.platforms import MachinePlatform
+
+_CHUNK = 1 << 20
 
 
 class Adding:
@@ -48,7 +54,7 @@ class Adding:
         Raises BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
         with as_api_errors():
-            file = await receive(data, self._layers.incoming, self._threads)
+            file = await _receive(data, self._layers.incoming, self._threads)
             # Threads cannot be interrupted, and other callers may wait for the layers.
             return await to_the_end(self._load(file))
 
@@ -59,7 +65,7 @@ class Adding:
         """
         wanted = Import(options, self._platform)
         with as_api_errors():
-            file = await receive(data, self._layers.incoming, self._threads)
+            file = await _receive(data, self._layers.incoming, self._threads)
             return await to_the_end(self._import(wanted, file))
 
     async def commit(self, image_id: str, options: CommitOptions, data: AsyncIterator[bytes]) -> Image:
@@ -70,7 +76,7 @@ class Adding:
         wanted = Commit(options, await self._index.configuration(image_id))
         chain = self._index.catalogue.index.images[image_id].layers
         with self._layers.pinned(chain), as_api_errors():
-            file = await receive(data, self._layers.incoming, self._threads)
+            file = await _receive(data, self._layers.incoming, self._threads)
             return await to_the_end(self._commit(wanted, file))
 
     async def pulled(self, image: FoundImage) -> str:
@@ -103,7 +109,7 @@ class Adding:
     async def _load(self, file: BinaryIO) -> list[Image]:
         archive = file
         try:
-            archive = await in_thread(self._threads, make_plain, file, self._layers.incoming)
+            archive = await in_thread(self._threads, _make_plain, file, self._layers.incoming)
             found = await in_thread(self._threads, lambda: archives.read(TarContents(archive), self._platform))
             loaded = []
             for image in found:
@@ -120,7 +126,7 @@ class Adding:
     async def _import(self, wanted: Import, file: BinaryIO) -> Image:
         archive = file
         try:
-            archive = await in_thread(self._threads, make_plain, file, self._layers.incoming)
+            archive = await in_thread(self._threads, _make_plain, file, self._layers.incoming)
             return await self.store(await in_thread(self._threads, wanted.image, archive))
         finally:
             archive.close()
@@ -131,3 +137,42 @@ class Adding:
             return await self.store(await in_thread(self._threads, wanted.image, file))
         finally:
             file.close()
+
+
+async def _receive(data: AsyncIterator[bytes], directory: Path, threads: Executor) -> BinaryIO:
+    """Write all of `data` to a new file, which the caller must close. Raises OSError and the errors of `data`."""
+    loop = asyncio.get_running_loop()
+    file = await loop.run_in_executor(threads, _new_file, directory)
+    try:
+        with reusing_large_blocks():
+            async for part in data:
+                await loop.run_in_executor(threads, _write, file, part)
+    except BaseException:
+        file.close()
+        raise
+    return file
+
+
+def _new_file(directory: Path) -> BinaryIO:
+    """An empty file without a name, which the kernel deletes when it is closed or the process ends. Raises OSError."""
+    return cast(BinaryIO, TemporaryFile(dir=directory, buffering=0))
+
+
+def _make_plain(file: BinaryIO, directory: Path) -> BinaryIO:
+    """The file itself, or a decompressed copy if it is compressed. Blocks. Raises Damaged, OSError."""
+    if not is_compressed(Extent(file).read(HEAD_SIZE)):
+        return file
+    source, target = plain(Extent(file)), _new_file(directory)
+    try:
+        while part := source.read(_CHUNK):
+            _write(target, part)
+    except BaseException:
+        target.close()
+        raise
+    return target
+
+
+def _write(file: BinaryIO, data: bytes) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[file.write(rest) :]

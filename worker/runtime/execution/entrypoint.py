@@ -6,6 +6,7 @@ inside the container. Only programs in the image are checked, not those on mount
 A fault explains a start that has failed. If it is certain, it also rejects a replacement before the old task stops.
 """
 
+import errno
 import os
 import platform
 import posixpath
@@ -15,10 +16,12 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from flota.base import linux_calls
+from flota.base.files import path_checks
+from flota.base.processes import blocking_programs
 from flota.specs.messages.diagnostics import Diagnostic
 from flota.specs.messages.error_reasons import Reason
 from flota.worker.runtime.container import BadProgram
-from flota.worker.runtime.execution import binary_formats
 from flota.worker.runtime.filesystem import rootfs_paths
 from flota.worker.runtime.security.users import Account
 
@@ -32,6 +35,11 @@ _MACHINES = {2: "sparc", 3: "i386", 8: "mips", 20: "ppc", 21: "ppc64", 22: "s390
 _MACHINES |= {183: "aarch64", 243: "riscv64", 258: "loongarch64"}
 # Other architectures that a 64-bit machine runs.
 _ALSO = {"x86_64": {"i386"}, "aarch64": {"arm"}}
+
+_BINARY_FORMATS = Path("/proc/sys/fs/binfmt_misc")
+# The bytes of an ELF header up to its architecture, by which emulators are registered.
+_ELF_IDENTITY = 20
+_PROBE_TIMEOUT = 5.0
 
 
 def check(
@@ -166,7 +174,7 @@ def _needed(program: str, head: bytes) -> str:
         return os.fsdecode(words[0])
     if head.startswith(b"\x7fELF") and len(head) >= 64:
         return _loader(program, head)
-    if not binary_formats.is_registered(program, head):
+    if not _is_registered(program, head):
         # The kernel may have formats that the worker cannot list, but those are binary.
         raise _bad(program, "is neither a program nor a script with a #! line", is_certain=b"\0" not in head)
     return ""
@@ -177,7 +185,7 @@ def _loader(program: str, head: bytes) -> str:
     machine = _MACHINES.get(struct.unpack_from(f"{order}H", head, 18)[0], "another architecture")
     here = platform.machine()
     if machine != here and machine not in _ALSO.get(here, ()):
-        if binary_formats.is_registered(program, head) or binary_formats.is_emulated(head):
+        if _is_registered(program, head) or _is_emulated(head):
             # An emulator has its own rules for finding the loader.
             return ""
         raise _bad(program, f"is made for {machine}; this node is {here}")
@@ -198,3 +206,40 @@ def _segments(head: bytes, wide: bool, order: str) -> Iterator[tuple[int, int, i
         if at + layout.size > len(head):
             return
         yield layout.unpack_from(head, at)
+
+
+def _is_registered(program: str, head: bytes) -> bool:
+    """Whether a format of binfmt_misc, such as an emulator's, matches this name and beginning. Raises OSError.
+
+    The format of the entries is that of Documentation/admin-guide/binfmt-misc.rst.
+    """
+    entries = (
+        entry for entry in path_checks.matching(_BINARY_FORMATS, "*") if entry.name not in ("register", "status")
+    )
+    return any(_matches_format(os.fsdecode(entry.read_bytes()), program, head) for entry in entries)
+
+
+def _matches_format(entry: str, program: str, head: bytes) -> bool:
+    fields = dict(line.partition(" ")[::2] for line in entry.splitlines())
+    if "enabled" not in fields:
+        return False
+    if "extension" in fields:
+        return program.endswith(fields["extension"])
+    magic = bytes.fromhex(fields["magic"])
+    mask = int(fields.get("mask", "ff" * len(magic)), 16)
+    found = head[int(fields["offset"]) :][: len(magic)].ljust(len(magic), b"\0")
+    return not (int.from_bytes(found) ^ int.from_bytes(magic)) & mask
+
+
+def _is_emulated(head: bytes) -> bool:
+    """Whether the kernel may run ELF files of this architecture. Raises OSError.
+
+    A worker in a container cannot list the formats, so this executes a file that has only the header's first bytes.
+    """
+    with os.fdopen(linux_calls.memfd_create("elf-header"), "wb", buffering=0) as file:
+        file.write(head[:_ELF_IDENTITY])
+        try:
+            blocking_programs.run([f"/proc/{os.getpid()}/fd/{file.fileno()}"], timeout=_PROBE_TIMEOUT)
+        except OSError as error:
+            return error.errno != errno.ENOEXEC
+    return True

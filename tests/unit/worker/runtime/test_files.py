@@ -179,7 +179,7 @@ def test_only_the_init_process_goes_on_to_a_later_program_in_path(root: Path) ->
 def test_a_registered_format_excuses_only_its_own_files(root: Path, rule: str, monkeypatch) -> None:
     (entries := root / "formats").mkdir()
     (entries / "x").write_text(f"enabled\ninterpreter /bin/x\nflags: F\n{rule}\n")
-    monkeypatch.setattr("flota.worker.runtime.execution.binary_formats._ENTRIES", entries)
+    monkeypatch.setattr("flota.worker.runtime.execution.entrypoint._BINARY_FORMATS", entries)
     for name, text in {"p.x": " aB", "q": " ab"}.items():
         (root / name).write_text(text)
         (root / name).chmod(0o755)
