@@ -30,7 +30,6 @@ from flota.v1.tasks_pb2 import (
 
 _REMEMBERED = 3600.0
 _REMEMBERED_UNSTARTED = 24 * 3600.0
-_HEARTBEAT = 30.0
 _CALL = "/flota.v1.Containers/ExecIn"
 
 

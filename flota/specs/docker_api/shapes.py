@@ -3,7 +3,6 @@
 from typing import Any
 
 from flota.specs.docker_api.values import time_of
-from flota.specs.syntax.units import nanoseconds_of
 from flota.v1 import types_pb2 as types
 
 type Json = dict[str, Any]
@@ -12,11 +11,6 @@ type Json = dict[str, Any]
 def some(**values: Any) -> Json:
     """The fields that are not empty; Docker omits the others, too."""
     return {key: value for key, value in values.items() if value not in (None, "", [], {}, ())}
-
-
-def nanoseconds(message: Any, field: str) -> int | None:
-    """Return a message's duration field in nanoseconds, or None if it is unset."""
-    return nanoseconds_of(getattr(message, field)) if message.HasField(field) else None
 
 
 def head(obj: Any) -> Json:
