@@ -24,7 +24,7 @@ from flota.specs.routing.resolving import resolve
 from flota.specs.routing.reverse_proxy import CERTIFICATE, MIDDLEWARES, PAGE, PURPOSE, USERS
 from flota.specs.services.secret_variables import find_secret
 from flota.specs.versions import ACTIVATED
-from flota.stacks import fingerprint, records
+from flota.stacks import records
 from flota.v1.backups_pb2 import BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Node
@@ -35,12 +35,6 @@ from tests.unit.dashboard.conftest import open_site
 from tests.unit.manager.problems.support import found
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def cheap_fingerprints(monkeypatch):
-    """The real cost of scrypt would take much of these tests' time. The client and the daemon share this process."""
-    monkeypatch.setattr(fingerprint, "_COST", 2)
 
 
 def mounted(daemon, service="shop_web"):

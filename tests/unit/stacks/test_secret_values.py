@@ -6,7 +6,7 @@ import pytest
 
 from flota.specs.access.ownership import FINGERPRINT
 from flota.specs.versions import OBJECT
-from flota.stacks.changes import REMOVE, add_fingerprints, deploy_changes, removal_changes
+from flota.stacks.changes import REMOVE, deploy_changes, mark_secrets, removal_changes
 from flota.stacks.compose.files import read_text, reading_through
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.encrypted_variables import hide_variables
@@ -34,7 +34,7 @@ GENERATING = file("x-generate: true")
 def test_the_client_asks_for_a_length_and_sends_no_value(value, length):
     made = stack(file(f"x-generate: {value}"))
     changes = deploy_changes(plan(made, StackState()), made)
-    add_fingerprints(changes)
+    mark_secrets(changes)
     [secret] = [one.secret for one in changes if one.kind == "secret"]
     assert (secret.generate_length, secret.data, FINGERPRINT in secret.annotations.labels) == (length, b"", False)
 
