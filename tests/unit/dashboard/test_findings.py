@@ -14,6 +14,7 @@ from flota.client import nodes, services
 from flota.client.session import connect
 from flota.client.stacks import actions
 from flota.client.stacks.reporting import Options
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.actions import JOBS
 from flota.docker_api.backend import Backend
 from flota.docker_api.endpoints.services import ROUTES
@@ -167,7 +168,7 @@ async def test_every_way_shows_the_same_finding(clients: Clients, before, after,
 
     assert f"Warning: {finding}\n" in await clients.deploy(after, "--dry-run")
     assert f"Warning: {plain}\n" in await clients.cli(f"service update --dry-run {flags} shop_db")
-    assert f":{line}: service shop_db: {plain}" in await clients.page("/plan", name="shop", text=after)
+    assert f":{line}: service shop_db: {for_page(plain)}" in await clients.page("/plan", name="shop", text=after)
 
     ways = {
         "deploy": lambda: clients.deploy(after, "-d"),
@@ -189,7 +190,8 @@ async def test_every_way_shows_the_same_finding(clients: Clients, before, after,
         ways["dashboard scale"] = lambda: clients.asked("/services/shop_db/scale", replicas="4")
     for name, way in ways.items():
         shown = await way()
-        assert "".join(shown).count(plain) == 1, (name, shown)
+        expected = for_page(plain) if name.startswith(("editor", "dashboard")) else plain
+        assert "".join(shown).count(expected) == 1, (name, shown)
         await clients.deploy(before)
     assert finding in await clients.commit(after)
 
