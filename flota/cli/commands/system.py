@@ -85,7 +85,7 @@ async def version(session: Session, form: str | None) -> None:
                 lines.some("OpenSSL version", part["OpenSSLVersion"], 1)
                 lines.some("Runtime", part.get("Runtime"), 1)
                 lines.some("OS/Arch", "/".join(filter(None, (part["Os"], part["Arch"]))), 1)
-        echo(str(lines))
+        echo(*lines)
     if failure is not None:
         raise failure
 
@@ -111,7 +111,7 @@ async def info(session: Session, form: str | None) -> None:
     if form:
         print_object(shape, form, "info")
     else:
-        echo(_lines(shape))
+        echo(*_lines(shape))
     if failure is not None:
         raise failure
 
@@ -159,7 +159,7 @@ async def _cluster_shape(session: Session) -> dict[str, Any]:
     return {"Nodes": len(nodes.nodes), "Managers": managers, "Cluster": docker_api.cluster(cluster.cluster)}
 
 
-def _lines(shape: dict[str, Any]) -> str:
+def _lines(shape: dict[str, Any]) -> Lines:
     lines, swarm = Lines(width=0), shape["Swarm"]
     lines.title("Client")
     lines.field("Version", version_of("flota"), 1)
@@ -179,7 +179,7 @@ def _lines(shape: dict[str, Any]) -> str:
     lines.listed("Labels", shape["Labels"], 1)
     lines.some("Root Dir", shape["RootDir"], 1)
     lines.listed("Metrics", shape["MetricsAddrs"], 1)
-    return str(lines)
+    return lines
 
 
 def _swarm_lines(lines: Any, swarm: dict[str, Any]) -> None:

@@ -34,7 +34,7 @@ async def whoami(session: Session, form: str | None) -> None:
     lines.some("Context", shape["Context"])
     lines.field("Host", shape["Host"])
     lines.field("Swarm", shape["ClusterID"])
-    echo(str(lines))
+    echo(*lines)
 
 
 async def caller_shape(session: Session) -> dict[str, Any]:

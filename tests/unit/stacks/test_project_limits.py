@@ -12,7 +12,7 @@ from flota.stacks.compose.loading import Project, Source, load, read_source
 from flota.stacks.compose.tree import Place
 from flota.stacks.editing import Deployed, read_edited
 from flota.stacks.errors import ComposeError
-from flota.stacks.lint import oversized
+from flota.stacks.lint import line_of, oversized
 from flota.stacks.translation.stack import translate
 from flota.v1.stack_pb2 import StackSource
 
@@ -160,7 +160,7 @@ def test_an_env_file_counts_once_for_the_includes_that_share_it(tmp_path: Path) 
 @pytest.mark.parametrize(("names", "is_flagged"), [("AB", False), ("ABC", True)])
 def test_lint_flags_a_spec_that_managers_refuse(names: str, is_flagged: bool, tmp_path: Path) -> None:
     project = loaded(tmp_path, uses(1, f"{{image: a, environment: {[f'{name}=$LONG' for name in names]}}}"))
-    found = [str(finding) for finding in oversized(project, translate(project, "s"))]
+    found = [line_of(finding) for finding in oversized(project, translate(project, "s"))]
     assert any("services.s0: the service's spec is too large" in line for line in found) == is_flagged
 
 
