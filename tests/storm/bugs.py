@@ -71,7 +71,7 @@ _RELEASES = (
     Bug("autoscaling never scales down", "replicas that did not follow", "did not get 1", "manager.controllers.autoscaling",
         "if fewer < replicas:", "if False:"),
     Bug("an encrypted network is not encrypted", "features that failed", "readable on the cable",
-        "model.networks.network_options",
+        "specs.networks.network_options",
         'return spec.driver.options.get(ENCRYPTED_OPTION, "false").lower() in TRUE', "return False"),
     Bug("a defect is logged when a task stops", "internal errors", "KeyError", "worker.tasks.teardown",
         *_before("        may_restart = keep and", "        _log.error('cannot clean up', exc_info=KeyError('seeded'))\n")),
@@ -86,7 +86,7 @@ _FAILOVER = (
         "manager.orchestrator.model.update_plan", "start_first=starts_first(spec, config)",
         "start_first=not starts_first(spec, config) and spec.annotations.name != 'db'"),
     Bug("a rollback is reported as a completed update", "updates without", "ended as completed",
-        "manager.operations.update_status",
+        "manager.operations.updates.update_status",
         'changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back',
         'changed = _in_state(service, UpdateStatus.STATE_UPDATING, f"update rolled back'),
     Bug("a problem is never dropped from the list", "problems listed", "seeded", "cli.commands.status",
@@ -132,7 +132,7 @@ _WEEK = (
 _YEAR = (
     Bug("descriptors are leaked for each task", "growth that", "descriptors in its worker", "worker.tasks.teardown",
         *_before("        self.had_ended = False\n", "        [__import__('os').open('/dev/null', 0) for _ in range(5)]\n")),
-    Bug("a manager keeps memory at each step of its clock", "growth that", "memory in its manager", "manager.clock_steps",
+    Bug("a manager keeps memory at each step of its clock", "growth that", "memory in its manager", "manager.leader.clock_steps",
         *_before("            self._clock.follow()\n", "            self.kept = [*getattr(self, 'kept', ()), b'x' * 2**21]\n")),
     Bug("a worker exits after a month", "daemons that restarted", "w1: its worker", "worker.agent.session",
         *_before("            sent_at = wall_time()\n", "            import os; self.first = getattr(self, 'first', os.stat('/proc/self').st_mtime)\n"

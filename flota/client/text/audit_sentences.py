@@ -8,6 +8,7 @@ from flota.v1.audit_pb2 import AuditChange, AuditRecord
 _PHRASES = {
     "AcceptInvitation": "accept an invitation",
     "ApplyStack": "deploy stack {}",
+    "ApplyStackInParts": "deploy stack {}",
     "Attach": "attach to task {}",
     "AttachTo": "attach to container {}",
     "BackUp": "back up {}",

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-lazy from flota.v1 import diagnostics_pb2 as api
+from flota.v1 import diagnostics_pb2 as api
 
 # In a whole message, these words precede the output. It is the only way to find the output in a text without a record:
 # a stored error, one of a worker of 0.11.0, or a text into which the leader has copied an error.

@@ -7,7 +7,7 @@ The errors of calls have their codes in flota/specs/messages/error_reasons.py.
 import re
 from typing import TYPE_CHECKING
 
-lazy from flota.specs.messages.diagnostics import Diagnostic
+from flota.specs.messages.diagnostics import Diagnostic
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -160,7 +160,7 @@ async def test_a_refused_plan_has_no_deploy_button(site: Site) -> None:
 async def test_the_edited_file_is_kept_when_the_managers_fail(
     site: Site, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
-    async def fail(*_: object) -> None:
+    async def fail(*_: object, **__: object) -> None:
         raise ClientError("the leader is gone")
 
     monkeypatch.setattr("flota.client.stacks.actions.plan", fail)

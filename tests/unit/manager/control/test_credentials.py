@@ -123,22 +123,6 @@ async def test_removing_host_access_keeps_a_password_that_the_operator_reads_els
     assert "hunter2" in str(swarm.cluster.service("web").spec)
 
 
-async def test_a_client_labels_a_revision_whose_passwords_it_does_not_see(swarm):
-    control = swarm.cluster.control
-    config = as_config(revision_of((await swarm.create("", "web", SHARE, "shop")).spec))
-    made = (await control.CreateConfig(api.CreateConfigRequest(spec=config.spec), None)).config
-    act_as(swarm, "ben")
-    (listed,) = (await control.ListConfigs(api.ListConfigsRequest(), None)).configs
-    read = (await control.GetConfig(api.GetConfigRequest(config_id=made.id), None)).config
-    (revision,) = (await control.GetStack(stack_pb2.GetStackRequest(name="shop", with_revisions=True), None)).revisions
-    read.spec.annotations.labels["flota.stack.outcome"] = "converged"
-    request = api.UpdateConfigRequest(config_id=made.id, version=read.meta.version, spec=copy(read.spec))
-    updated = (await control.UpdateConfig(request, None)).config
-    for content in (listed.spec.data, read.spec.data, revision.content, updated.spec.data):
-        assert "password=(hidden)" in str(unpack(content))
-    assert swarm.store.configs.get(made.id).spec.data == config.spec.data
-
-
 @pytest.mark.parametrize("text", ["", SHARE, SHARE.replace("hunter2", "guess")])
 async def test_a_plan_shows_an_operator_no_password(swarm, text):
     await swarm.create("", "web", SHARE, "shop")

@@ -282,7 +282,7 @@ def test_a_waiting_task_names_the_commands_that_end_the_wait(expected, given):
     store, found = store_with(*BACKED_UP, task(""), *given), []
     for wait in homes.waits(store.tasks.get("db@") or task(""), store):
         found += [wait.cause.name, *(command.removeprefix("flota volume ") for _, command, _ in wait.remedies)]
-        assert all(command in wait.obstacle and command in wait.fix.text for _, command, _ in wait.remedies)
+        assert all(command in wait.obstacle and command in str(wait.fix) for _, command, _ in wait.remedies)
         assert "``" not in wait.obstacle
     assert found == expected
 
@@ -399,7 +399,7 @@ def test_a_task_without_its_services_volumes_is_not_bound(expected, given):
 def test_a_set_is_restored_together_only_from_one_target(expected, given):
     owner = changed(SET, spec__backups=[{"to": "nas", "path": "/0"}, {"to": given[0], "path": "/1"}])
     store = store_with(*BACKED_UP, owner, node("a"), home(name="logs"))
-    assert ["--set" in wait.fix.text for wait in homes.waits(task("", of=owner), store)] == [expected] * 2
+    assert ["--set" in str(wait.fix) for wait in homes.waits(task("", of=owner), store)] == [expected] * 2
 
 
 @cases(data=(["data"], DB), cache=([], CACHE), new=([], DB, NO_HOME))
