@@ -16,7 +16,8 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.networks.node_addresses import node_address
 from flota.specs.networks.node_ports import MANAGER_PORT, VXLAN_PORT
 from flota.specs.networks.node_reach import is_private
-from flota.specs.networks.own_ports import ENCRYPTED, IMAGES, MANAGERS, TUNNELS, VOLUMES, VXLAN, OwnPorts
+from flota.specs.networks.own_ports import ENCRYPTED, MANAGERS, TUNNELS, OwnPorts, ports_between
+from flota.v1.types_pb2 import NodeTunnels
 
 _AREA = "firewall"
 _IMPACT = "published ports do not answer, tasks cannot reach other networks"
@@ -172,22 +173,36 @@ def _needed(machine: Machine) -> Iterator[tuple[OwnPorts, Sequence[str]]]:
     is_manager = (machine.state / "raft").exists()
     if not machine.in_swarm or is_manager:
         yield MANAGERS._replace(numbers=[int(listens or MANAGER_PORT)]), ()
-    yield IMAGES, nodes
-    yield VOLUMES, nodes
-    yield VXLAN._replace(numbers=[int(record.get("dataPathPort", VXLAN_PORT))]), nodes
-    for port in ENCRYPTED.numbers:
-        yield ENCRYPTED._replace(numbers=[port]), nodes
     address = node_address(str(record.get("dataPathAddress", "")))
     managers = (
         node_address(one.get("address", "").rpartition(":")[0].strip("[]")) for one in record.get("managers", ())
     )
-    is_private_site = all(one and is_private(one) for one in (address, *(machine.peers or [*managers] or [""])))
+    peers = machine.peers or [*managers] or [""]
+    is_private_site = all(one and is_private(one) for one in (address, *peers))
+    policy, vxlan_port = _tunnel_policy(machine), int(record.get("dataPathPort", VXLAN_PORT))
+    needed: list[OwnPorts] = []
+    for ends in ((address, peer) for peer in peers):
+        is_near = all(not end or is_private(end) for end in ends)
+        needed += [own for own in ports_between(policy, ends, is_near, vxlan_port) if own not in needed]
+    for own in needed:
+        if own is ENCRYPTED:
+            yield from ((own._replace(numbers=[port]), nodes) for port in own.numbers)
+        elif own is not TUNNELS:
+            yield own, nodes
     # A worker behind NAT needs no open port: it initiates its tunnels.
-    if _has_tunnels(machine) and (is_manager or is_private_site or (address and not is_private(address))):
+    if TUNNELS in needed and (is_manager or is_private_site or not address or not is_private(address)):
         if is_private_site or (machine.peers and not any(map(is_private, machine.peers))):
             yield TUNNELS, nodes
         else:
             yield TUNNELS._replace(purpose=f"{TUNNELS.purpose} (behind NAT, from the router's address)"), [_PLACEHOLDER]
+
+
+def _tunnel_policy(machine: Machine) -> NodeTunnels.ValueType:
+    """The swarm's setting. A worker goes by its devices, and a machine outside a swarm by the default of new swarms."""
+    if machine.node_tunnels is not None:
+        return machine.node_tunnels
+    is_on = _has_tunnels(machine) or not machine.in_swarm
+    return NodeTunnels.NODE_TUNNELS_ALWAYS if is_on else NodeTunnels.NODE_TUNNELS_OFF
 
 
 def _ip_version(machine: Machine) -> int:

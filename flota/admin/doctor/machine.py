@@ -23,6 +23,7 @@ from flota.specs.limits import CGROUP_REMEDY
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.networks.own_ports import OWN_PORTS, VXLAN
 from flota.specs.syntax.units import format_size
+from flota.v1.types_pb2 import NodeTunnels
 
 GIB = 1 << 30
 _TRIAL_SECONDS = 20.0
@@ -50,6 +51,8 @@ class Machine:
     synchronised: Callable[[], bool] = field(default=lambda: _clock_is_synchronised())
     # The addresses of the swarm's other nodes; None if they are unknown.
     peers: Sequence[str] | None = None
+    # The swarm's setting, which only a manager can read.
+    node_tunnels: NodeTunnels.ValueType | None = None
 
     def read(self, path: str) -> str:
         """A file's text; empty when it does not exist."""

@@ -5,7 +5,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, VOLUME_PORTS
 from flota.specs.networks.node_reach import TUNNEL_DEVICES, TUNNEL_PORT
 
 
@@ -43,12 +42,6 @@ def between(one: Host, other: Host, protocol: str, ports: Iterable[int]) -> Iter
     for port in ports:
         yield Opening(one, protocol, port, other.address)
         yield Opening(other, protocol, port, one.address)
-
-
-def all_between(one: Host, other: Host, vxlan_port: int) -> Iterator[Opening]:
-    """Yield all openings that two nodes in the same private network need."""
-    yield from between(one, other, "udp", (vxlan_port, *ENCRYPTED_PORTS))
-    yield from between(one, other, "tcp", (IMAGE_PORT, *VOLUME_PORTS))
 
 
 def instructions(host: Host, openings: Collection[Opening], firewalls: Sequence[str] | None) -> Iterator[str]:

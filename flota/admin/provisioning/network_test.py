@@ -26,19 +26,18 @@ from flota.specs.networks.node_addresses import node_address
 from flota.specs.networks.node_ports import ENCRYPTED_PORTS, IMAGE_PORT, MANAGER_PORT, VOLUME_PORTS, VXLAN_PORT
 from flota.specs.networks.node_reach import (
     data_path_of,
-    has_tunnels,
     is_hidden,
     is_inside,
     is_private,
     is_translated,
     is_tunnel_address,
 )
+from flota.specs.networks.own_ports import TUNNELS, ports_between
 from flota.specs.nodes.node_names import node_name
 from flota.terminal.output.screen import echo
 from flota.v1.checks_pb2 import CheckedPort, CheckNetworksRequest, NetworkReport
 from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 from flota.v1.objects_pb2 import Cluster, Node
-from flota.v1.types_pb2 import NodeTunnels
 
 # A node that has just joined may be busy, and its tunnels may need a moment.
 _ATTEMPTS, _PAUSE = 2, 2.0
@@ -246,14 +245,13 @@ async def needed_ports(session: Session, outsiders: Sequence[Outsider]) -> set[O
         firewall_rules.manager(host, MANAGER_PORT) for host, one in zip(new, outsiders, strict=True) if one.is_manager
     }
     for pair in (*itertools.combinations(new, 2), *itertools.product(new, hosts)):
-        is_near, policy = inside.issuperset(pair), cluster.spec.node_tunnels
-        if has_tunnels(policy) and (not is_near or policy == NodeTunnels.NODE_TUNNELS_ALWAYS):
-            needed.update(map(firewall_rules.tunnel, pair))
-            if all(host.address and (is_near or not is_private(host.address)) for host in pair):
-                needed.update(firewall_rules.between(*pair, "udp", ENCRYPTED_PORTS))
-        # VXLAN has no authentication, so its port is never opened to all.
-        elif all(host.address for host in pair):
-            needed.update(firewall_rules.all_between(*pair, _vxlan_port_of(cluster)))
+        ends = [host.address for host in pair]
+        for own in ports_between(cluster.spec.node_tunnels, ends, inside.issuperset(pair), _vxlan_port_of(cluster)):
+            if own is TUNNELS:
+                needed.update(map(firewall_rules.tunnel, pair))
+            # VXLAN has no authentication, so its port is never opened to all.
+            elif all(ends):
+                needed.update(firewall_rules.between(*pair, own.protocol, own.numbers))
     return needed
 
 

@@ -22,7 +22,7 @@ lazy from flota.admin.doctor.result import CheckResult, failure, warning
 lazy from flota.specs.messages.problems import RESTORE_QUORUM
 lazy from flota.specs.networks.node_addresses import node_address
 lazy from flota.specs.networks.node_reach import data_path_of
-lazy from flota.v1.control_pb2 import ListNodesRequest
+lazy from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 lazy from flota.v1.local_pb2 import InfoRequest, InfoResponse
 lazy from flota.v1.types_pb2 import NodeRole
 
@@ -73,6 +73,7 @@ async def _findings(session: Session) -> list[CheckResult]:
             own += await swarm_problems(session)
             nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
             here.peers = sorted({node_address(data_path_of(node)) for node in nodes if node.id != info.node_id} - {""})
+            here.node_tunnels = (await session.control.GetCluster(GetClusterRequest())).cluster.spec.node_tunnels
         except grpc.aio.AioRpcError as error:
             own.append(failure("swarm", str(failure_of(error, session.host)), RESTORE_QUORUM))
     is_cut_off = any(one.area == "swarm" and one.advice and not one.code for one in own)

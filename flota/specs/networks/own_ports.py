@@ -14,7 +14,8 @@ from flota.specs.networks.node_ports import (
     VOLUME_PORTS,
     VXLAN_PORT,
 )
-from flota.specs.networks.node_reach import TUNNEL_PORT
+from flota.specs.networks.node_reach import TUNNEL_PORT, has_tunnels, is_private
+from flota.v1.types_pb2 import NodeTunnels
 
 _OTHER_WIREGUARD = "give the other WireGuard another ListenPort"
 
@@ -71,3 +72,14 @@ WORKER_METRICS = OwnPorts(
 ROUTES = OwnPorts("tcp", (80, 443), "routes", "routes need it")
 
 OWN_PORTS = (MANAGERS, IMAGES, VOLUMES, VXLAN, ENCRYPTED, TUNNELS, MANAGER_METRICS, WORKER_METRICS, ROUTES)
+
+
+def ports_between(policy: NodeTunnels.ValueType, ends: Sequence[str], is_near: bool, vxlan_port: int) -> list[OwnPorts]:
+    """Return the ports that two nodes must open to each other.
+
+    `ends` are their addresses, "" if unknown. `is_near` says that both are in one private network.
+    """
+    if not has_tunnels(policy) or (is_near and policy != NodeTunnels.NODE_TUNNELS_ALWAYS):
+        return [IMAGES, VOLUMES, VXLAN._replace(numbers=[vxlan_port]), ENCRYPTED]
+    # Encrypted networks bypass the tunnel in one private network, and between public addresses.
+    return [ENCRYPTED, TUNNELS] if is_near or not any(end and is_private(end) for end in ends) else [TUNNELS]

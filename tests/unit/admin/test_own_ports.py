@@ -1,18 +1,22 @@
 """`flota doctor`, `flota node add`, the daemon's defaults and the manual agree on the ports of a node."""
 
+import json
 import re
 from pathlib import Path
 
 import pytest
 
 from flota.admin.doctor import machine
-from flota.admin.provisioning import checks
+from flota.admin.doctor.firewall import firewall
+from flota.admin.provisioning import checks, network_test
 from flota.admin.provisioning.facts import Facts
 from flota.manager.cluster.bootstrap import DEFAULT_DATA_PATH_PORT
 from flota.node.addresses import DEFAULT_PORT
 from flota.node.options import DaemonOptions
 from flota.specs.networks import own_ports
 from flota.specs.networks.own_ports import OWN_PORTS
+from flota.v1.objects_pb2 import Cluster, Node
+from flota.v1.types_pb2 import NodeTunnels
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/configuration.md"
 OWN = {(own.protocol, port) for own in OWN_PORTS for port in own.numbers}
@@ -59,3 +63,46 @@ def test_node_add_warns_of_those_that_the_node_needs(is_manager, daemon_state, l
     text = "\n".join(checks.warnings(Facts(listening=EVERY_PORT, state=daemon_state), is_manager, []))
     warned = {(protocol.lower(), int(port)) for protocol, port in re.findall(r"(\w+) port (\d+) is taken", text)}
     assert warned == OWN - {("tcp", port) for port in left_out}
+
+
+IN_TUNNELS = {51820, 51821, 51822}
+PLAIN = {7946, *range(7954, 7962), 4789, 51820, 51821}
+
+
+def advised_by_the_doctor(state, **known):
+    closed = "-P INPUT DROP\n-N ufw-user-input\n"
+    here = machine.Machine(state, state, run=lambda command: (int(command[0] != "iptables"), closed), **known)
+    spans = re.findall(r"to any port (\d+):?(\d*)", " ".join(found.advice for found in firewall(here)))
+    return {port for first, last in spans for port in range(int(first), int(last or first) + 1)}
+
+
+@pytest.mark.parametrize(
+    ("policy", "site", "expected"),
+    [
+        ("ALWAYS", "10.0.0", IN_TUNNELS),
+        ("OFF", "10.0.0", PLAIN),
+        ("UNSPECIFIED", "203.0.113", PLAIN),
+        ("REQUIRED", "10.0.0", PLAIN),
+        ("REQUIRED", "203.0.113", IN_TUNNELS),
+    ],
+)
+async def test_the_doctor_and_node_add_open_the_same_ports(tmp_path, monkeypatch, policy, site, expected):
+    policy = NodeTunnels.Value(f"NODE_TUNNELS_{policy}")
+    (tmp_path / "node.json").write_text(json.dumps({"dataPathAddress": f"{site}.1"}))
+    assert advised_by_the_doctor(tmp_path, in_swarm=True, peers=[f"{site}.2"], node_tunnels=policy) == expected
+
+    async def swarm(_):
+        return Cluster(spec={"node_tunnels": policy}), [Node(status={"address": f"{site}.1"})]
+
+    monkeypatch.setattr(network_test, "_swarm", swarm)
+    monkeypatch.setattr(network_test, "own_addresses", lambda _: {4: f"{site}.2"})
+    new = network_test.Outsider(destination="new", facts=Facts(), is_manager=False)
+    assert {one.port for one in await network_test.needed_ports(None, [new])} == expected
+
+
+def test_without_the_setting_the_doctor_goes_by_the_default_or_the_devices(tmp_path):
+    assert advised_by_the_doctor(tmp_path) == IN_TUNNELS
+    assert advised_by_the_doctor(tmp_path, in_swarm=True) == PLAIN
+    (tmp_path / "proc/net").mkdir(parents=True)
+    (tmp_path / "proc/net/dev").write_text("fl-wg_012345678: 0 0\n")
+    assert advised_by_the_doctor(tmp_path, in_swarm=True) == IN_TUNNELS
