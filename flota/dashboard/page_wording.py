@@ -43,16 +43,13 @@ _INSTEAD_OF_FLAG = {
 }
 # Likewise, the commands that they name in backticks.
 _INSTEAD_OF_COMMAND = {
-    "service stop": "the service's button “Stop”",
     "service rm": "the service's button “Remove”",
-    "service ps": "the service's page",
     "stack sync": "the stack's button “Sync now”",
     "stack rollback": "the stack's button “Roll back”",
     "secret rm": "the secret's button “Remove”",
     "config rm": "the config's button “Remove”",
     "volume promote": "the volume's button “Promote a copy”",
     "volume ls": "the list of volumes",
-    "status": "the overview",
 }
 # These stay as they are: a value as `repr` writes it, a program's output, and a command with flags.
 _LITERAL = (

@@ -14,6 +14,7 @@ from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.limits import MAX_TASKS
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Diagnostic, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, is_down, was_assigned
 from flota.specs.rollout.monitoring import is_expected_to_crash
@@ -71,6 +72,11 @@ def tie_to_slot(tx: Transaction, service: Service, task: Task, slot: str, now: f
             _check_writer(tx, task, writer, now)
 
 
+def stop_first(service: str) -> Diagnostic:
+    """Return the remedy for a run that a service's own tasks are in the way of."""
+    return "first " + offer(f"flota service stop {shell_words(service)}", "run `{}`")
+
+
 def _check_own_storage(service: Service, slot: str) -> None:
     """Refuse while other replicas may write to all of the slot's storage."""
     mounts = list(filter(is_written_storage, service.spec.task.container.mounts))
@@ -78,8 +84,9 @@ def _check_own_storage(service: Service, slot: str) -> None:
         return
     name = service.spec.annotations.name
     raise FailedPrecondition(
-        f"the replicas of service {name} share {mounts[0].source}: first run `flota service stop {shell_words(name)}`, "
-        f"or leave out .{slot} to run beside them"
+        f"the replicas of service {name} share {mounts[0].source}: "
+        + stop_first(name)
+        + f", or leave out .{slot} to run beside them"
     )
 
 
@@ -166,10 +173,10 @@ def _check_writer(tables: ReadTables, run: Task, writer: Task, now: float) -> No
         return
     node = tables.nodes.get(writer.node_id)
     name, storage = name_of(writer, node), maintenance.storage_name(run, tables)
-    stop = f"first run `flota service stop {shell_words(writer.service_annotations.name)}`"
+    stop = stop_first(writer.service_annotations.name)
     if not maintenance.is_in_slot(run, writer):
-        raise FailedPrecondition(f"{name} writes to {storage} too: {stop}")
+        raise FailedPrecondition(f"{name} writes to {storage} too: " + stop)
     history = tables.tasks.by("slot", (run.service_id, maintenance.slot_of(run)))
     if classify(writer, node) in (Phase.READY, Phase.ON_TRIAL) and not is_expected_to_crash(writer, history, now):
         exec_command = f"flota exec {shell_words(name.removeprefix('task '))} COMMAND"
-        raise FailedPrecondition(f"{name} is running and writes to {storage}: use `{exec_command}`, or {stop}")
+        raise FailedPrecondition(f"{name} is running and writes to {storage}: use `{exec_command}`, or " + stop)

@@ -240,10 +240,10 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
             raise FailedPrecondition(f"volume {volume} has one writer at a time: wait for {other}")
         # A crashing service may have no running task right now, but its next task can start at any moment.
         if max_replicas(service.spec) and not is_idle(service):
-            remedy = f"first run `flota service stop {shell_words(name)}`"
+            stop = maintenance.stop_first(name)
             if has_slots:
-                remedy += f", or name a task that cannot start, as in {slot_command}"
-            raise FailedPrecondition(f"volume {volume} has one writer at a time: {remedy}")
+                stop += f", or name a task that cannot start, as in {slot_command}"
+            raise FailedPrecondition(f"volume {volume} has one writer at a time: " + stop)
         if writer := next((one for one in mounting(volume, tasks) if not is_terminal(one)), None):
             raise FailedPrecondition(f"volume {volume} has one writer at a time: task {task_name(writer)} still runs")
     return volumes

@@ -14,6 +14,7 @@ from flota.manager.store import ReadTables
 from flota.specs.access.passwords import hidden
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
+from flota.specs.messages.diagnostics import setting
 from flota.specs.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import expand
@@ -97,7 +98,8 @@ def released_addresses(before: Service, after: ServiceSpec | None) -> Iterator[F
     if released:
         shown = ", ".join(released[:_MAX_ADDRESSES]) + (", …" if len(released) > _MAX_ADDRESSES else "")
         text = f"its stable addresses ({shown}) are given up, although the data in its volumes may record them"
-        remedy = "`service stop` keeps them" if after is None else f"they last only with {STABLE_ADDRESS_OPTION}"
+        stop = setting("`service stop`", "the service's button “Stop”")
+        remedy = stop + " keeps them" if after is None else f"they last only with {STABLE_ADDRESS_OPTION}"
         yield Finding(text, remedy=remedy, key="networks")
 
 
@@ -153,7 +155,9 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
     if ties := _image_volume_ties(tables, spec, task):
         text = f"it does not start on another node, as its files in {ties[0].what} stay on {hostname}"
         remedy = f"to make them movable, mount a named volume there while {hostname} is active"
-        yield Finding(text, remedy=f"{remedy}; --lost-after starts it without them")
+        yield Finding(
+            text, remedy=f"{remedy}; " + setting("--lost-after", "x-flota.lost_after") + " starts it without them"
+        )
         return
     remedy = f"to keep the service with its data, constrain it to node.hostname=={hostname}"
     without = f"its tasks go on without the data on {hostname}"

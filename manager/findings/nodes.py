@@ -15,6 +15,7 @@ from flota.manager.homes.preflight.bind_sources import CheckTask
 from flota.manager.store import Store
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity, by_severity
+from flota.specs.messages.diagnostics import setting
 from flota.specs.nodes.node_names import node_name
 from flota.specs.task_states import is_replica, is_wanted
 from flota.specs.volumes.swaps import summarized, swapped_volumes
@@ -117,13 +118,15 @@ async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]
     taken_over = {volume.name for other in successors for volume in other.description.volumes}
     if names := sorted({home.name for home in store.volume_homes if home.node_id == node.id} - taken_over):
         text = f"volume {', '.join(names)} stays on {node_name(node)}"
-        findings.append(Finding(text, Severity.DATA_LOSS, remedy="`flota service ps` shows which tasks wait for it"))
+        tasks_page = setting("`flota service ps`", "the service's page")
+        findings.append(Finding(text, Severity.DATA_LOSS, remedy=tasks_page + " shows which tasks wait for it"))
     for service in store.services:
         holder = image_volumes.holder_of(service, store)
         is_here = holder is not None and holder.node_id == node.id
         for path in image_volumes.paths_at_risk(holder, service.spec.task) if is_here else ():
             text = f"its files in its image's VOLUME {path} stay on {node_name(node)}"
-            remedy = "to start it without them, give it its own --lost-after, or an unnamed volume there"
+            lost_after = setting("--lost-after", "x-flota.lost_after")
+            remedy = "to start it without them, give it its own " + lost_after + ", or an unnamed volume there"
             findings += _about(service, [Finding(text, Severity.DATA_LOSS, remedy=remedy)])
     for service, task in tasks:
         if is_wanted(task) and not image_volumes.bindings(task, store):

@@ -12,6 +12,7 @@ from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.actions import Job
 from flota.dashboard.services.addresses import ports_of
 from flota.dashboard.state.cluster import Tables
+from flota.manager.control.maintenance import stop_first
 from flota.specs.messages.diagnostics import offer
 from flota.specs.stacks.stack_releases import ways_out
 from flota.v1.objects_pb2 import Node, Service, Task
@@ -40,6 +41,8 @@ def test_a_command_with_a_button_becomes_that_button() -> None:
         "press “Promote” on the stack's page",
         "press “Abort” on the stack's page",
     ]
+    assert for_page(stop_first("db")) == "first press “Stop” on the service's page"
+    assert str(stop_first("db")) == "first run `flota service stop db`"
     assert for_page(offer("flota volume move data w1", "run `{}`")) == "run “flota volume move data w1”"
 
 
@@ -47,7 +50,7 @@ def test_a_command_with_a_button_becomes_that_button() -> None:
     ("stored", "shown"),
     [
         ("so only `flota secret rm` removes it", "so only the secret's button “Remove” removes it"),
-        ("first run `flota service stop db`", "first use the service's button “Stop”"),
+        ("first run `flota service stop db`", "first run “flota service stop db”"),
         ("`flota volume promote --node w1 db` goes on", "“flota volume promote --node w1 db” goes on"),
         ("or: flota service update --lost-after 15s db", "or: flota service update --lost-after 15s db"),
     ],
