@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from flota.manager.access.permissions import acting_for, may_change, may_use, not_own, sharing_advice, stack_of
 from flota.manager.store import Transaction
+from flota.manager.store.claims import overlapping_hosts
 from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import Caller
 from flota.specs.routing.catalog import can_be_asked
@@ -31,16 +32,26 @@ def check_routes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
     new = [route for route in spec.routes if route_key(route) not in kept and not route.auth_only]
     if not new:
         return
-    routes = [(one, service.spec.annotations) for service in tx.services for one in service.spec.routes]
-    routes = [(route, annotations) for route, annotations in routes if not route.auth_only]
-    own = [route for route, annotations in routes if may_change(caller, stack_of(annotations))]
-    others = [(route, annotations) for route, annotations in routes if not may_use(caller, annotations)]
+    stacks = sorted({"", *map(str, tx.services.keys_in("stack"))})
+    own_stacks = [stack for stack in stacks if may_change(caller, stack)]
+    other_stacks = [stack for stack in stacks if not may_change(caller, stack)]
     for route in new:
+        others = [found for found in _routes_near(tx, other_stacks, route) if not may_use(caller, found[1])]
+        if not others:
+            continue
+        own = (one for one, _ in _routes_near(tx, own_stacks, route))
         granted = max((rank(one) for one in own if _contains(one, route)), default=None)
         for other, annotations in others:
             if _shares_host(route.host, other.host) and (granted is None or _displaces(route, granted, other)):
                 what = f"the route {place_of(other)} (service {annotations.name}), which {place_of(route)} overlaps,"
                 raise not_own(caller, what, stack_of(annotations), sharing_advice(caller))
+
+
+def _routes_near(tx: Transaction, stacks: list[str], route: HttpRoute) -> list[tuple[HttpRoute, Annotations]]:
+    """Return the routes of those services in `stacks` that may share a host with `route`."""
+    keys = (key for stack in stacks for key in overlapping_hosts(stack, route.host))
+    specs = {service.id: service.spec for key in keys for service in tx.services.by("route_host", key)}
+    return [(one, spec.annotations) for spec in specs.values() for one in spec.routes if not one.auth_only]
 
 
 def _prefix(route: HttpRoute) -> str:

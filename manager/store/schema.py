@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.manager.store import references, summaries
+from flota.manager.store import claims, references, summaries
 from flota.specs import features
 from flota.specs.access.ownership import SHARED, STACK, dns_names
 from flota.specs.constraints import affinities_of
@@ -45,9 +45,7 @@ from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import DeployQueue, Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
-from flota.v1.types_pb2 import Mount, TaskState
-
-ANY_TEMPLATE = "{{"
+from flota.v1.types_pb2 import TaskState
 
 StoreObject = (
     Node
@@ -219,12 +217,6 @@ def _volumes(service: Service) -> Iterable[str]:
     return {expand(mount.source, task, None) for mount in mounts}
 
 
-def _volume_sources(service: Service) -> Iterable[str]:
-    """Return the sources of the service's volume mounts, with ANY_TEMPLATE for each that has a template."""
-    sources = (mount.source for mount in service.spec.task.container.mounts if mount.type == Mount.TYPE_VOLUME)
-    return {ANY_TEMPLATE if "{{" in source else source.strip() for source in sources} or ()
-
-
 def _asks_for_copies(service: Service) -> Iterable[str]:
     return (ANY_COPIED,) if any(map(is_copied, service.spec.task.container.mounts)) else ()
 
@@ -288,7 +280,8 @@ KINDS: dict[str, Kind] = {
                 "virtual_ip": lambda service: {one.network_id for one in service.endpoint.virtual_ips} or (),
                 "swarm_cronjob": lambda service: (True,) if is_swarm_cronjob(service.spec) else (),
                 "volume": _volumes,
-                "volume_source": _volume_sources,
+                "volume_name": claims.volume_keys,
+                "route_host": claims.host_keys,
                 "dns_name": lambda service: set(dns_names(service.spec.annotations)),
                 "name_claim": lambda service: set(service.name_claims) or (),
                 "affinity": _related_services,
