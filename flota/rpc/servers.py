@@ -16,7 +16,7 @@ from flota.base.files.socket_files import root_only
 from flota.base.processes.port_holders import holder
 from flota.rpc.auth.callers import Authenticator, Caller, Trust
 from flota.rpc.auth.identity import Identity
-from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES, PING_INTERVAL
+from flota.rpc.channels import KEEPALIVE, MAX_ANSWER_BYTES, MAX_MESSAGE_BYTES, PING_INTERVAL
 from flota.rpc.grpc_workarounds.accepting import AcceptingServer
 from flota.rpc.grpc_workarounds.certificate_fetcher import CertificateFetcher, ServerKeys
 from flota.rpc.handler_runner import LARGEST_TAKEN, Audit, Redact
@@ -25,12 +25,12 @@ from flota.rpc.open_streams import Subscribe
 from flota.specs.networks.node_addresses import node_address
 
 _OPTIONS: list[tuple[str, int]] = [
-    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", MAX_ANSWER_BYTES),
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.so_reuseport", 0),
 ]
 _SESSION_OPTIONS: list[tuple[str, int]] = [
-    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_send_message_length", MAX_ANSWER_BYTES),
     ("grpc.max_receive_message_length", LARGEST_TAKEN),
     ("grpc.so_reuseport", 0),
 ]

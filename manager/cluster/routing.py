@@ -19,7 +19,7 @@ import grpc.aio
 from flota.base.background import wait_at_most
 from flota.manager.raft.node import RaftNode
 from flota.rpc.auth.identity import Identity
-from flota.rpc.channels import node_channel
+from flota.rpc.channels import forwarding_channel
 from flota.rpc.errors import FlotaError, TurnedAway, Unavailable
 
 # Calls to a former leader get _GRACE seconds to finish, and up to _MAX_GRACE while that leader is reachable.
@@ -95,7 +95,7 @@ class LeaderRouter:
             self._former.add(self._channel)
             self._channel = None
         if self._channel is None:
-            self._address, self._channel = address, node_channel(self._identity, address, _UNUSED_TIMEOUT)
+            self._address, self._channel = address, forwarding_channel(self._identity, address, _UNUSED_TIMEOUT)
             self._channel_version = self._identity.version
         return self._channel
 

@@ -1,5 +1,6 @@
 """Stacks that exceed the limit of a request or of a transaction, and what releases before 0.12.0 did with those."""
 
+import asyncio
 import copy
 import random
 from pathlib import Path
@@ -7,12 +8,15 @@ from pathlib import Path
 import pytest
 
 from flota.client.stacks import sending
-from flota.manager.control import stacks as calls
+from flota.manager.access.owners import caller_of
+from flota.manager.control import stack_uploads
 from flota.manager.controllers.stacks import former_leaders
 from flota.manager.migrations import migrate
 from flota.manager.store import LocalProposer
-from flota.rpc.errors import InvalidArgument
+from flota.rpc.auth.callers import set_caller
+from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.v1.stack_pb2 import ApplyStackRequest
+from flota.v1.users_pb2 import Owner
 from tests.unit.cli.stacks import deploy, write
 from tests.unit.cli.test_stack_leader import call, image, names, request
 
@@ -61,7 +65,7 @@ def test_a_stack_in_parts_is_planned_and_deployed_whole(swarm, flota, tmp_path, 
     file = write(tmp_path, services(5, "image: web, secrets: [k]") + "secrets: {k: {content: x}}")
     assert deploy(flota, file, "--plan").lines[0] == "Stack shop: 7 to create"
     with monkeypatch.context() as small:
-        small.setattr(calls, "MAX_REQUEST_BYTES", 500)
+        small.setattr(stack_uploads, "MAX_REQUEST_BYTES", 500)
         assert "stack shop has more than" in deploy(flota, file, "-d").err
         assert not list(swarm.cluster.store.stack_runs)
     assert deploy(flota, file, "-d").status == 0
@@ -77,6 +81,38 @@ def test_a_stream_that_ends_early_deploys_nothing(swarm):
     with pytest.raises(InvalidArgument, match="later parts"):
         call(swarm, "ApplyStackInParts", without_last(sending._split(request(services(5)))))
     assert not list(swarm.cluster.store.stack_runs)
+
+
+@pytest.mark.usefixtures("in_parts")
+def test_uploads_share_one_limit_and_return_their_share_however_they_end(monkeypatch):
+    uploads, whole = stack_uploads.Uploads(), request(services(5))
+    monkeypatch.setattr(stack_uploads, "MAX_REQUEST_BYTES", whole.ByteSize() * 3 // 2)
+
+    def upload(stalls=False):
+        first, *later = sending._split(copy.deepcopy(whole))
+
+        async def parts():
+            for part in later:
+                yield part
+            if stalls:
+                await asyncio.Event().wait()
+
+        return uploads.completed(first, parts())
+
+    async def run():
+        set_caller(caller_of(Owner()))
+        async with upload():
+            with pytest.raises(ResourceExhausted, match="other large stacks"):
+                await upload().__aenter__()
+        monkeypatch.setattr(stack_uploads, "_PART_TIMEOUT", 0)
+        with pytest.raises(InvalidArgument, match="no part"):
+            await upload(stalls=True).__aenter__()
+        async with upload():
+            monkeypatch.setattr(stack_uploads, "MAX_OBJECTS", 3)
+        with pytest.raises(ResourceExhausted, match="3 objects"):
+            await upload().__aenter__()
+
+    asyncio.run(run())
 
 
 def test_a_leader_of_0_11_0_gets_only_the_stacks_that_it_can_deploy(swarm, flota, tmp_path, monkeypatch):
