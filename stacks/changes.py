@@ -13,7 +13,7 @@ from flota.specs.versions import full_name
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState, storable
 from flota.stacks.plan import DeployPlan, Step
 from flota.stacks.pruning import external_by_hand
-from flota.stacks.records import MAX_BYTES, pack, unpack, without_credentials
+from flota.stacks.records import pack, unpack, without_credentials
 from flota.stacks.versions import is_generated
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -25,8 +25,6 @@ WRITES = (CREATE, UPDATE, REMOVE)
 # Categories in a revision's summary. Pruned objects are removed after the revision is recorded.
 ROTATED, PRUNED = "secret rotated", "object pruned"
 _GOAL_WORDS = {Goal.STARTED: "has started", Goal.HEALTHY: "is healthy", Goal.COMPLETED: "is complete"}
-# Bytes reserved for the fields that a revision gets when it is recorded.
-_REVISION_HEAD = 1024
 # A failure names this many services. It is stored several times.
 _MAX_NAMED = 100
 
@@ -59,16 +57,9 @@ def deploy_changes(
     revision.lists_warnings = True
     revision.unapplied.update(stack.unapplied)
     revision.lists_unapplied = stack.lists_unapplied
-    record = StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision))
-    if len(record.revision) + _REVISION_HEAD >= MAX_BYTES:
-        record.ClearField("revision")
-        changes.append(
-            _warning(f"stack {plan.stack} is too large for its history: this deploy cannot be rolled back to")
-        )
-    elif stack.source is not None and stack.source.ByteSize() <= MAX_SOURCE_BYTES:
+    if stack.source is not None and stack.source.ByteSize() <= MAX_SOURCE_BYTES:
         revision.compose.CopyFrom(stack.source)
-        record.revision = pack(revision)
-    changes.append(record)
+    changes.append(StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision)))
     if not detach:
         changes.append(StackChange(action=StackChange.ACTION_WAIT_FOR_CONVERGENCE))
     changes += _object_removals(removed, removed_services, True, PRUNED)
@@ -103,12 +94,11 @@ def removal_changes(
 
 
 def add_findings(changes: Iterable[StackChange], findings: Sequence[str]) -> None:
-    """Add the leader's findings to the revision that the changes record, if it has room for them. Slow."""
+    """Add the leader's findings to the revision that the changes record. Slow."""
     for change in changes:
         if change.revision and (revision := unpack(change.revision)) is not None:
             revision.warnings[:] = storable([*findings, *revision.warnings])
-            if len(packed := pack(revision)) + _REVISION_HEAD < MAX_BYTES:
-                change.revision = packed
+            change.revision = pack(revision)
 
 
 def mark_secrets(changes: Iterable[StackChange]) -> None:

@@ -40,7 +40,7 @@ class Uploads:
                     raise ResourceExhausted("the leader is busy with other large stacks: try again when they are done")
                 spec.MergeFrom(part.input.spec)
                 # An empty object takes two bytes in a request, and far more in memory.
-                if sum(map(len, (spec.services, spec.networks, spec.secrets, spec.configs))) > MAX_OBJECTS:
+                if len(spec.services) + len(spec.networks) + len(spec.secrets) + len(spec.configs) > MAX_OBJECTS:
                     raise ResourceExhausted(f"stack {request.name} has more than {MAX_OBJECTS:,} objects")
             if received != request.input.later_parts:
                 # A stream also ends when its client is cut off, and a deploy of half a stack would prune the rest.

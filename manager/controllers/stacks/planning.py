@@ -46,7 +46,7 @@ from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.older_images import older_images
 from flota.stacks.one_shots import run_once
 from flota.stacks.plan import DeployPlan, plan
-from flota.stacks.records import CONVERGED, stack_of, unpack
+from flota.stacks.records import CONVERGED, MAX_SPEC_BYTES, stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
 from flota.stacks.unapplied import LastRevisions, settle_profiles
 from flota.stacks.versions import choose_generated
@@ -373,6 +373,11 @@ def _check(stack: Stack) -> None:
     check_name(stack.name)
     if (count := len(stack.specs)) > MAX_OBJECTS:
         raise InvalidArgument(f"stack {stack.name} has {count:,} objects: at most {MAX_OBJECTS:,} are allowed")
+    if sum(spec.ByteSize() for specs in (stack.services, stack.networks) for spec in specs) > MAX_SPEC_BYTES:
+        raise InvalidArgument(
+            f"the services and networks of stack {stack.name} have more than {MAX_SPEC_BYTES >> 20} MiB: "
+            "split the stack, or move long values into configs"
+        )
     for kind, check in (("service", check_service), ("network", check_network), ("secret", None), ("config", None)):
         specs = getattr(stack, f"{kind}s")
         names = Counter(spec.annotations.name for spec in specs)

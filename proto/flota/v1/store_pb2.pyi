@@ -233,6 +233,7 @@ class StoreTransaction(_message.Message):
     ACTIONS_FIELD_NUMBER: _builtins.int
     PROPOSED_AT_FIELD_NUMBER: _builtins.int
     COMPRESSED_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
     compressed: _builtins.bytes
     """In place of the other fields: a large StoreTransaction, compressed with zstd. From feature level 14."""
     @_builtins.property
@@ -241,16 +242,23 @@ class StoreTransaction(_message.Message):
     def proposed_at(self) -> _timestamp_pb2.Timestamp:
         """The proposing leader's clock; becomes created_at and updated_at, the same on every manager."""
 
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In place of the other fields: the ids of the StackBatches that hold the parts of `compressed`, in order, each as the
+        revision of its only change. The transaction removes them. From feature level 14.
+        """
+
     def __init__(
         self,
         *,
         actions: _abc.Iterable[Global___StoreAction] | None = ...,
         proposed_at: _timestamp_pb2.Timestamp | None = ...,
         compressed: _builtins.bytes = ...,
+        parts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["proposed_at", b"proposed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "compressed", b"compressed", "proposed_at", b"proposed_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actions", b"actions", "compressed", b"compressed", "parts", b"parts", "proposed_at", b"proposed_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,9 +10,10 @@ import pytest
 from flota.client.stacks import sending
 from flota.manager.access.owners import caller_of
 from flota.manager.control import stack_uploads
-from flota.manager.controllers.stacks import former_leaders
+from flota.manager.controllers.stacks import former_leaders, planning
 from flota.manager.migrations import migrate
 from flota.manager.store import LocalProposer
+from flota.manager.store import store as storing
 from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.v1.stack_pb2 import ApplyStackRequest
@@ -134,6 +135,30 @@ def test_a_run_that_0_11_0_could_not_resume_waits_for_the_feature_level(swarm, f
     assert len(names(swarm, "services")) == 1
     set_level(swarm, 14)
     assert deploy(flota, write(tmp_path, services(8)), "-d").status == 0
+
+
+def test_records_that_exceed_an_entry_are_stored_in_parts(swarm, flota, tmp_path, monkeypatch):
+    for name, size in (("MAX_TRANSACTION_BYTES", 40_000), ("_MAX_ENTRY_BYTES", 40_000), ("_PART_BYTES", 10_000)):
+        monkeypatch.setattr(storing, name, size)
+    store, sizes = swarm.cluster.store, []
+    apply = store.apply
+    monkeypatch.setattr(store, "apply", lambda index, data: sizes.append(len(data)) or apply(index, data))
+    for version in "12":
+        values = [random.Random(number).randbytes(2000).hex() for number in range(24)]
+        lines = (f"  s{n}: {{image: 'x:{version}', environment: {{A: v{value}}}}}\n" for n, value in enumerate(values))
+        done = deploy(flota, write(tmp_path, "services:\n" + "".join(lines)), "-d")
+        assert (done.status, done.err) == (0, "")
+    assert flota("stack", "rollback", "-d", "shop").status == 0
+    assert {service.spec.task.container.image for service in store.services} == {"x:1"}
+    assert max(sizes) <= 40_000 < min(len(revision.content) for revision in store.stack_revisions)
+    assert not list(store.stack_batches)
+
+
+def test_specs_that_no_revision_could_hold_are_refused(swarm, flota, tmp_path, monkeypatch):
+    monkeypatch.setattr(planning, "MAX_SPEC_BYTES", 1000)
+    assert "split the stack" in deploy(flota, write(tmp_path, services(20)), "-d").err
+    assert not list(swarm.cluster.store.stack_runs)
+    assert deploy(flota, write(tmp_path, services(1)), "-d").status == 0
 
 
 @pytest.mark.slow

@@ -403,8 +403,25 @@ async def test_a_stacks_run_may_exceed_the_limit_and_is_compressed_once_all_mana
     names = [f"shop_{number:060}" for number in range(30_000)]
     await store.update(lambda tx: tx.create(StackRun(id="r", pending_services=names)))
     assert (len(entries[-1]) < 1_500_000, store.stack_runs.get("r").pending_services) == (is_compressed, names)
-    with pytest.raises(TransactionTooLarge, match="a log entry of"):
-        await store.update(lambda tx: tx.create(StackBatch(id="b", changes=[{"revision": os.urandom(8 << 20)}])))
+    large = StackBatch(id="b", changes=[{"revision": os.urandom(8 << 20)}])
+    if not is_compressed:
+        with pytest.raises(TransactionTooLarge, match="a log entry of"):
+            await store.update(lambda tx: tx.create(large))
+        return
+    await store.update(lambda tx: tx.create(large))
+    assert max(map(len, entries)) < 1_500_000
+    assert [batch.changes for batch in store.stack_batches] == [large.changes]
+
+    # A follower restarts from a snapshot between two parts.
+    first, second = Store(), Store()
+    for index, entry in enumerate(entries[:-3], 1):
+        first.apply(index, entry)
+    assert isinstance(first.apply(len(entries), entries[-1]), Conflict)
+    assert first.stack_batches.get("b") is None
+    second.restore(first.snapshot()(), first.index)
+    for index, entry in enumerate(entries[-3:], len(entries) - 2):
+        assert second.apply(index, entry) is None
+    assert second.hasher()() == store.hasher()()
 
 
 def test_a_transaction_finds_its_writes_by_their_latest_keys(store: Store) -> None:
