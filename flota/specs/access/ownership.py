@@ -8,7 +8,6 @@ if TYPE_CHECKING:
 STACK = "com.docker.stack.namespace"
 # Names of stacks, separated by commas, or `*` for all. Only admins set it.
 SHARED = "flota.shared-with"
-# A salted hash of a secret's content, written by `stack deploy`.
 # Marks a secret that a deploy has created. Releases before 0.12.0 stored a hash of the content in it.
 FINGERPRINT = "flota.stack.fingerprint"
 # Marks a secret from `x-generate`. No deploy or plain `stack rm` removes it: data in a volume may depend on it.
