@@ -23,6 +23,7 @@ from flota.manager.access.permissions import is_admin
 from flota.manager.controllers.git_sync.builders import Builders
 from flota.manager.controllers.git_sync.working_trees import WorkingTree, WorkingTrees, make_folder, remove_if_empty
 from flota.rpc.auth.callers import Caller
+from flota.stacks.model import MAX_REQUEST_BYTES
 from flota.v1.following_pb2 import FollowSpec, FollowStatus, ReadCommitRequest, ReadCommitResponse
 
 Preparation = FollowStatus.Preparation
@@ -30,6 +31,8 @@ Preparation = FollowStatus.Preparation
 type _Ask = Callable[[ReadCommitRequest], Awaitable[ReadCommitResponse]]
 # Timeouts in seconds, for a poll and for each response of the child.
 _POLL_TIMEOUT, _READ_LIMIT = 30.0, 3000.0
+# The largest stack, in base64.
+_MAX_RESPONSE_BYTES = MAX_REQUEST_BYTES * 4 // 3
 # Seconds after which a build frees its slot in `_new_builds`, and continues as a long-running build.
 _TURN = 300.0
 
@@ -144,7 +147,7 @@ async def _exchange(child: programs.Child, request: ReadCommitRequest) -> ReadCo
     try:
         with suppress(BrokenPipeError):
             await child.write(b64encode(request.SerializeToString()) + b"\n")
-        if (line := await child.stdout.readline()).endswith(b"\n"):
+        if (line := await child.stdout.readline(_MAX_RESPONSE_BYTES)).endswith(b"\n"):
             return ReadCommitResponse.FromString(b64decode(line))
         status = await child.wait()
         await reading_errors

@@ -158,3 +158,14 @@ def test_a_repository_with_sha256_ids_is_checked_out(tmp_path, request):
     for _ in ("new tree", "kept tree"):
         checkout = request.getfixturevalue("check_out")()
         assert (len(checkout.commit), (checkout.top / "compose.yml").exists()) == (64, True)
+
+
+@pytest.mark.parametrize(("count", "is_allowed"), [(260, True), (270, False)])
+async def test_the_configs_of_a_commit_have_the_limit_of_any_project(shop, git_url, tmp_path, count, is_allowed):
+    repositories = Repositories(WorkingTrees(tmp_path / "disk", bool), tmp_path / "memory", None)
+    names = [f"c{number}" for number in range(count)]
+    configs = "configs:\n" + "".join(f"  {name}: {{file: large}}\n" for name in names)
+    shop.commit({"compose.yml": WEB % f"configs: [{', '.join(names)}]" + configs, "large": "x" * 500_000})
+    read = await repositories.read("id", request_for(git_url), "", "", print)
+    assert len(read.stack.configs) == (count if is_allowed else 0), read.error
+    assert ("more than 134,217,728 bytes in secrets and configs" in read.error) != is_allowed
