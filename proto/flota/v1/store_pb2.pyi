@@ -244,7 +244,7 @@ class StoreTransaction(_message.Message):
 
     @_builtins.property
     def parts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """In place of the other fields: the ids of the StackBatches that hold the parts of `compressed`, in order, each as the
+        """In place of `actions`: the ids of the StackBatches that hold the parts of `compressed`, in order, each as the
         revision of its only change. The transaction removes them. From feature level 14.
         """
 

@@ -1,8 +1,10 @@
 """The store, with single-member consensus."""
 
 import asyncio
+import itertools
 import os
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -422,6 +424,30 @@ async def test_a_stacks_run_may_exceed_the_limit_and_is_compressed_once_all_mana
     for index, entry in enumerate(entries[-3:], len(entries) - 2):
         assert second.apply(index, entry) is None
     assert second.hasher()() == store.hasher()()
+
+
+async def test_a_refused_transaction_leaves_no_parts_and_an_applied_one_has_the_time_of_its_last_entry() -> None:
+    times, seen = itertools.count(1), []
+    store = Store(SimpleNamespace(now=lambda: next(times)))
+
+    class Disturbed(LocalProposer):
+        async def propose(self, data: bytes) -> object:
+            outcome = await super().propose(data)
+            seen.append(store.proposed_at)
+            if len(seen) == 3:
+                await store.update(lambda tx: tx.update(store.cluster))
+            return outcome
+
+    def change(tx: Transaction) -> None:
+        tx.require(tx.cluster)
+        tx.create(StackBatch(id="b", changes=[{"revision": os.urandom(8 << 20)}]))
+
+    Disturbed(store)
+    await store.update(lambda tx: tx.create(Cluster(id="c", feature_level=14)))
+    await store.update(change)
+    assert len(seen) > 20, "the first attempt was refused"
+    assert [batch.id for batch in store.stack_batches] == ["b"]
+    assert seen == sorted(seen)
 
 
 def test_a_transaction_finds_its_writes_by_their_latest_keys(store: Store) -> None:
