@@ -8,10 +8,9 @@ from urllib.parse import urlsplit
 
 from flota.manager.access.permissions import acting_for, may_change, may_use, not_own, sharing_advice, stack_of
 from flota.manager.store import Transaction
-from flota.manager.store.claims import overlapping_hosts
+from flota.manager.store.claims import auth_hosts, overlapping_hosts
 from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import Caller
-from flota.specs.routing.catalog import can_be_asked
 from flota.specs.routing.middlewares import list_items
 from flota.specs.routing.reverse_proxy import BY_SERVER_NAME, place_of
 from flota.specs.routing.route_order import normal_path, rank
@@ -186,15 +185,10 @@ def _asked(tx: Transaction, spec: ServiceSpec, host: str) -> list[Annotations]:
 
     Services of other stacks with this alias are ignored: the stack's own service of that name may be deployed next.
     """
-    specs = [spec, *(one.spec for one in tx.services if one.spec.annotations.name != spec.annotations.name)]
-    reachable, stack = list(filter(can_be_asked, specs)), stack_of(spec.annotations)
-    found = (
-        [one for one in reachable if stack_of(one.annotations) == stack and host in _aliases(one)]
-        or [one for one in reachable if one.annotations.name.lower() == host]
-        or [one for one in reachable if any(host == route.host for route in one.routes)]
-    )
-    return [one.annotations for one in found if not any(route.auth_only for route in one.routes)]
-
-
-def _aliases(spec: ServiceSpec) -> set[str]:
-    return {alias.lower() for network in spec.task.networks for alias in network.aliases}
+    name, own_keys = spec.annotations.name, auth_hosts(spec)
+    for key in (("alias", stack_of(spec.annotations), host), ("name", host), ("route", host)):
+        found = [spec] if key in own_keys else []
+        found += (one.spec for one in tx.services.by("auth_host", key) if one.spec.annotations.name != name)
+        if found:
+            return [one.annotations for one in found if not any(route.auth_only for route in one.routes)]
+    return []

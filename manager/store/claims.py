@@ -1,9 +1,10 @@
-"""Index keys that find the services whose routes or volume names may overlap a given one, without a scan."""
+"""Index keys that find the services that claim a given host or volume name, or an overlapping one."""
 
 from collections.abc import Hashable, Iterable, Iterator
 from typing import NamedTuple
 
 from flota.specs.access.ownership import STACK
+from flota.specs.routing.catalog import can_be_asked
 from flota.specs.rules.mounts import TEMPLATE
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -76,6 +77,23 @@ def overlapping_hosts(stack: str, host: str) -> Iterator[Hashable]:
         yield stack, "within", host[1:]
     for domain in _domains(host):
         yield stack, "is", f"*{domain}"
+
+
+def auth_keys(service: Service) -> Iterable[Hashable]:
+    """Return the service's keys in the index "auth_host"."""
+    return auth_hosts(service.spec) or ()
+
+
+def auth_hosts(spec: ServiceSpec) -> set[Hashable]:
+    """Return the keys of the names under which forward auth can reach a service."""
+    if not can_be_asked(spec):
+        return set()
+    stack = spec.annotations.labels.get(STACK, "")
+    return {
+        *(("alias", stack, alias.lower()) for network in spec.task.networks for alias in network.aliases),
+        ("name", spec.annotations.name.lower()),
+        *(("route", route.host) for route in spec.routes),
+    }
 
 
 def _domains(host: str) -> list[str]:

@@ -282,6 +282,7 @@ KINDS: dict[str, Kind] = {
                 "volume": _volumes,
                 "volume_name": claims.volume_keys,
                 "route_host": claims.host_keys,
+                "auth_host": claims.auth_keys,
                 "dns_name": lambda service: set(dns_names(service.spec.annotations)),
                 "name_claim": lambda service: set(service.name_claims) or (),
                 "affinity": _related_services,
