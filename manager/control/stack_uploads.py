@@ -10,8 +10,8 @@ from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.stacks.model import MAX_OBJECTS, MAX_REQUEST_BYTES
 from flota.v1.stack_pb2 import ApplyStackRequest, PlanStackRequest
 
-# Seconds. A client that has stopped sending must not keep its share of the limit.
-_PART_TIMEOUT = 120.0
+# Seconds. A client that has stopped sending, or sends a trickle, must not keep its share of the limit.
+_PART_TIMEOUT, _UPLOAD_TIMEOUT = 120.0, 1800.0
 
 
 class Uploads:
@@ -30,8 +30,11 @@ class Uploads:
         """
         check_stack(current_caller(), request.name)
         size, received, spec = 0, 0, request.input.spec
+        deadline = asyncio.get_running_loop().time() + _UPLOAD_TIMEOUT
         try:
             while (part := await _next_part(parts)) is not None:
+                if asyncio.get_running_loop().time() >= deadline:
+                    raise InvalidArgument(f"stack {request.name} has not arrived within {_UPLOAD_TIMEOUT:g} seconds")
                 added = part.ByteSize()
                 size, received, self._held = size + added, received + 1, self._held + added
                 if size > MAX_REQUEST_BYTES:

@@ -66,16 +66,25 @@ async def _in_parts(session: Session, request: PlanStackRequest | ApplyStackRequ
 
 
 def _split(request: PlanStackRequest | ApplyStackRequest) -> list[PlanStackRequest | ApplyStackRequest]:
-    """Move the stack's objects out of `request`, which becomes the first part."""
+    """Move what grows with the stack out of `request`, which becomes the first part."""
     parts, room = [request], 0
+
+    def with_room(field: str, size: int) -> Any:
+        nonlocal room
+        if size > room:
+            parts.append(type(request)())
+            room = _PART_BYTES
+        room -= size
+        return getattr(parts[-1].input.spec, field)
+
     for field in ("services", "networks", "secrets", "configs"):
         for spec in getattr(request.input.spec, field):
-            if (size := spec.ByteSize()) > room:
-                parts.append(type(request)())
-                room = _PART_BYTES
-            getattr(parts[-1].input.spec, field).append(spec)
-            room -= size
+            with_room(field, spec.ByteSize()).append(spec)
         del getattr(request.input.spec, field)[:]
+    for field in ("locations", "additions"):
+        for key, value in getattr(request.input.spec, field).items():
+            with_room(field, len(key) + value.ByteSize())[key].CopyFrom(value)
+        getattr(request.input.spec, field).clear()
     request.input.later_parts = len(parts) - 1
     return parts
 
