@@ -68,6 +68,8 @@ from flota.v1.types_pb2 import Annotations, EndpointSpec
 # refuse: the deploy would fail. keep: the object stays although the file differs. same: nothing to do.
 Action = Literal["create", "change", "remove", "refuse", "keep", "same"]
 RUNS_AGAIN = "a rollback would run the job again"
+# A plan shows this many bytes of configs, before and after. The leader serializes a plan in one turn of its loop.
+_MAX_SHOWN_CONTENT = 32 << 20
 
 
 @dataclass(frozen=True)
@@ -117,11 +119,16 @@ class DeployPlan:
     @property
     def digest(self) -> str:
         """A hash of the displayed changes, excluding task counts."""
-        shown = [
+        shown = (
             (step.kind, step.name, step.action, step.note, [(each.key, each.old, each.new) for each in step.changes])
             for step in self.changes
-        ]
-        return hashlib.sha256(json.dumps(shown).encode()).hexdigest()
+        )
+        # The JSON of the list, as every release's command computes it. Step by step, because encoding holds the GIL.
+        digest = hashlib.sha256(b"[")
+        for number, step in enumerate(shown):
+            digest.update(f"{', ' if number else ''}{json.dumps(step)}".encode())
+        digest.update(b"]")
+        return digest.hexdigest()
 
     def with_refusal(self, kind: str, name: str, reason: str) -> DeployPlan:
         """Return the plan with one object marked as refused by the managers."""
@@ -130,9 +137,8 @@ class DeployPlan:
         others = tuple(step for step in self.steps if (step.kind, step.name) != (kind, name))
         return replace(self, steps=(*others, Step(kind, name, "refuse", note=reason)))
 
-    def to_message(self) -> StackPlan:
-        """Return the message with the parts of the plan that users see."""
-        message = StackPlan()
+    def write_to(self, message: StackPlan) -> None:
+        """Add the parts of the plan that users see to `message`."""
         for step in self.steps:
             added = message.steps.add(
                 kind=step.kind,
@@ -144,7 +150,6 @@ class DeployPlan:
             )
             for each in step.changes:
                 added.differences.add(key=each.key, old=each.old, new=each.new)
-        return message
 
     @classmethod
     def from_message(cls, stack: str, message: StackPlan) -> DeployPlan:
@@ -239,10 +244,14 @@ class _FilePlanner:
                     secret, state.secrets, self._family("secret", secret.annotations.name), same_secret
                 )
             yield self._step("secret", secret, chosen)
+        room = _MAX_SHOWN_CONTENT
         for config in self._stack.configs:
             versions = self._family("config", config.annotations.name)
             chosen = choose_config(config, state.configs, versions)
-            yield self._step("config", config, chosen, _content(config, versions, chosen))
+            size = len(current(versions).spec.data) + len(config.data) if chosen.rotates and versions else 0
+            content = _content(current(versions), config) if 0 < size <= room else ()
+            room -= size if content else 0
+            yield self._step("config", config, chosen, content)
 
     def _family(self, kind: str, name: str) -> list[Any]:
         return self._families[kind].get(name, [])
@@ -493,12 +502,10 @@ def _network(name: str, deployed: StackState, stack: Stack, spec: Any) -> Step:
     return Step("network", name, "same")
 
 
-def _content(spec: ConfigSpec, versions: list[Config], chosen: Chosen) -> tuple[Change, ...]:
+def _content(stored: Config, spec: ConfigSpec) -> tuple[Change, ...]:
     """A config's current and requested content, if both are text."""
-    if not chosen.rotates or not versions:
-        return ()
     try:
-        change = Change("content", current(versions).spec.data.decode(), spec.data.decode())
+        change = Change("content", stored.spec.data.decode(), spec.data.decode())
     except UnicodeDecodeError:
         return ()
     return (change,) if change.old != change.new else ()

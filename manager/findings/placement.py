@@ -37,6 +37,7 @@ async def without_node(tx: Transaction, changes: Sequence[Change], now: float) -
     # By service id: the tasks that keep their nodes. The service's other tasks release theirs.
     kept: dict[str, set[str]] = {}
     for before, after in changes:
+        await asyncio.sleep(0)
         if before and after and (_task_count(before), _needs(before)) == (_task_count(after), _needs(after)):
             continue
         staying = _staying(after, tx) if before and after and _needs(before) == _needs(after) else set()
@@ -45,7 +46,6 @@ async def without_node(tx: Transaction, changes: Sequence[Change], now: float) -
         # A constraint with an unknown key has a finding of its own.
         if after and _task_count(after) > len(staying) and not unmeetable(after.spec.task.placement):
             services += [] if _fits_one_node(after, tx) else [after]
-        await asyncio.sleep(0)
     if not services:
         return []
     if any(_competes(service) or _is_named_in_affinity(service, tx) for service in services):

@@ -12,15 +12,23 @@ from flota.manager.operations.admission.change import Change
 from flota.manager.store import Transaction
 from flota.specs.findings import Finding, Severity, by_severity
 from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
 
 
 async def of_changes(
     tx: Transaction, op: Operation, changes: Sequence[Change], *, is_deploy: bool = False
 ) -> list[Finding]:
     """Check changes that `tx` already contains. A deploy also passes the services that it leaves unchanged."""
-    changed = [change for change in changes if not change.is_idle]
-    before = {change.name: change.before.spec for change in changes if change.before is not None}
-    specs = {change.name: None if change.after is None else change.after.spec for change in changed}
+    changed: list[Change] = []
+    before: dict[str, ServiceSpec] = {}
+    specs: dict[str, ServiceSpec | None] = {}
+    for change in changes:
+        await asyncio.sleep(0)
+        if change.before is not None:
+            before[change.name] = change.before.spec
+        if not change.is_idle:
+            changed.append(change)
+            specs[change.name] = None if change.after is None else change.after.spec
     findings: list[str] = []
     for change in changed:
         # Yield first, because the caller has just spent this turn of the event loop on the change itself.
@@ -36,7 +44,9 @@ async def of_changes(
     with checking("the nodes' firewalls", findings.append):
         findings += await firewalls.of_services(tx, remaining)
     with checking("which services lose access", findings.append):
+        await asyncio.sleep(0)
         findings += sharing.lost_access(tx, changed)
+        await asyncio.sleep(0)
     with checking("whether services form a quorum", findings.append):
         findings += await settings.undeclared_quorums(tx, remaining)
     with checking("whether the tasks find nodes", findings.append):

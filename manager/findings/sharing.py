@@ -25,7 +25,8 @@ def lost_access(tx: Transaction, changes: Sequence[Change]) -> Iterator[Finding]
 
 def _loss(tx: Transaction, old: Service | File, new: Service | File) -> str:
     """Describe who loses access. Only routes do: a service keeps its hosts, its image and its mounted files."""
-    ended = shared_with(old.spec.annotations.labels) - shared_with(new.spec.annotations.labels)
+    shared = shared_with(old.spec.annotations.labels)
+    ended = shared and shared - shared_with(new.spec.annotations.labels)
     if not ended:
         return ""
     others = [service for service in tx.services if service.id != old.id]

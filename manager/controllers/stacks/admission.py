@@ -117,7 +117,7 @@ class Submission:
         planned = await self._plan(given, logins)
         if planned.refusal:
             raise FailedPrecondition(f"{planned.refusal}; {self._nothing_changed}")
-        if plan_digest and plan_digest != planned.plan.digest:
+        if plan_digest and plan_digest != await asyncio.to_thread(lambda: planned.plan.digest):
             raise FailedPrecondition(f"the plan has changed since it was shown; {self._nothing_changed}")
 
         check = await self._check_inputs(planned)
@@ -128,7 +128,7 @@ class Submission:
             names = (spec.annotations.name for spec in planned.stack.services)
             self._explicit_restarts = {name: name in planned.stack.explicit_restarts for name in names}
             self._external_secrets = sorted(name for kind, name in planned.stack.external if kind == "secret")
-        self._new_mounts = stack_volumes.mounted_by(self.name, planned.stack.services)
+        self._new_mounts = await asyncio.to_thread(stack_volumes.mounted_by, self.name, planned.stack.services)
         run.release.state = Release.STATE_DEPLOYING
         # Rolling back a failed rollback would return to the rejected version.
         run.release.on_failure = ON_FAILURE_HOLD if goes_back else self.options.on_failure
@@ -231,7 +231,7 @@ class Submission:
             past = revisions(self.store, self.name)
             changes = await asyncio.to_thread(removal_changes, state, self.options.detach, past, with_volumes)
             tx = await self._try(state, changes)
-            findings = await of_changes(tx, self.op, changes_in(tx))
+            findings = await of_changes(tx, self.op, await asyncio.to_thread(changes_in, tx))
             await self._accept(run, state, changes, limited(findings))
 
     @property
@@ -282,7 +282,8 @@ class Submission:
         self._past_mounts = await asyncio.to_thread(
             stack_volumes.of_revisions, self.name, revisions(self.store, self.name)
         )
-        add_proofs(changes, self.op.proofs)
+        if self.op.proofs:
+            await asyncio.to_thread(add_proofs, changes, dict(self.op.proofs))
         run.pending_services.extend(service_names(changes))
         try:
             for part in _in_batches(changes):

@@ -24,16 +24,20 @@ _MAX_FINDINGS = 100
 
 async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Planned) -> list[Finding]:
     """Check a plan that has been applied to the trial `tx`."""
-    changes = {name: Change(service, service) for name, service in planned.state.services.items()}
-    changes |= {change.name: change for change in changes_in(tx)}
-    forecast = await of_changes(tx, op, list(changes.values()), is_deploy=True)
+    forecast = await of_changes(tx, op, await asyncio.to_thread(_all_services, tx, planned), is_deploy=True)
     stack = planned.stack
     shown = set((tx.stacks.by_name(stack.name) or Stack()).shown_notes)
     rotated = [*await of_versions(store, tx, planned.plan, planned.state), *withdrawn_certificates(store, tx)]
     located = map(stack.located, (*forecast, *await _of_kept_logins(tx, planned)))
-    findings = by_severity([*planned.warnings, *rotated, *unexpected_runs(planned), *located, *stack.notes])
+    runs = await asyncio.to_thread(list, unexpected_runs(planned))
+    findings = by_severity([*planned.warnings, *rotated, *runs, *located, *stack.notes])
     new = [finding for finding in findings if finding.severity > Severity.NOTE or _digest(finding) not in shown]
     return limited(new)
+
+
+def _all_services(tx: Transaction, planned: Planned) -> list[Change]:
+    changes = {name: Change(service, service) for name, service in planned.state.services.items()}
+    return list((changes | {change.name: change for change in changes_in(tx)}).values())
 
 
 async def _of_kept_logins(tx: Transaction, planned: Planned) -> list[Finding]:

@@ -79,10 +79,11 @@ def has_another_version(tables: ReadTables, service: Service, version: int) -> b
 def add_written(tables: ReadTables, release: Release, old: Service | None, new: Service) -> None:
     """Record that the release has updated a service from `old` to `new`, or created it if `old` is None."""
     name = new.spec.annotations.name
-    member = next((one for one in release.members if one.id == new.id), None)
     if old is None:
         release.members.add(id=new.id, name=name, version=new.spec_version.index, judged=True)
         return
+    id = new.id
+    member = next((one for one in release.members if one.id == id), None)
     fields = differing_fields(old.spec, new.spec)
     is_unfinished = updates.is_unfinished(old) or bool(old.gate.stage)
     if member is not None and member.left:

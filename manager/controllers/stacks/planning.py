@@ -124,7 +124,7 @@ async def make_plan(
     tx = await op.trial()
     warnings: list[str] = []
     if given.HasField("spec"):
-        stack = Stack.from_message(name, given.spec)
+        stack = await asyncio.to_thread(Stack.from_message, name, given.spec)
     elif given.HasField("revision"):
         stack, warnings = await _from_revision(store, op, name, given.revision, logins or {})
     else:
@@ -172,7 +172,7 @@ class _Planner:
         """Plan the deploy of files or of a commit."""
         refusal = await self._admit_files()
         self.warnings += await asyncio.to_thread(settle_profiles, self.stack, self.state)
-        resolution = rotations.resolve_external(self.store, self._caller, self.stack, self.state)
+        resolution = await rotations.resolve_external(self.store, self._caller, self.stack, self.state)
         rules = partial(plan, prune=prunes, since=since, undoes_additions=since is not None and since.undoes_drift)
         made = await self._plan(rules, replace(self.state, converts_to_jobs=True), resolution)
         try:
@@ -185,7 +185,7 @@ class _Planner:
         """Plan a user's rollback, which also takes followed images back."""
         rules = partial(plan, prune=True, keep_objects=True, leaves_jobs=True)
         seen = self._state_without(await self._keep_files())
-        made = await self._plan(rules, seen, rotations.resolve_rollback(self.store, self.stack))
+        made = await self._plan(rules, seen, await rotations.resolve_rollback(self.store, self.stack))
         refusal = await self._admit_plan(made, Intent.STACK_ROLLBACK)
         self.warnings += older_images(made, self.state.services)
         self.warnings += polled_images_taken_back(made, self.state.services)
@@ -195,7 +195,8 @@ class _Planner:
         """Plan the return of a followed stack to its last good commit."""
         _keep_followed_digests(self.stack, self.state)
         rules = partial(plan, prune=True, keep_objects=True, leaves_jobs=True, undoes_additions=True)
-        made = await self._plan(rules, self._state_without(kept), rotations.resolve_rollback(self.store, self.stack))
+        resolution = await rotations.resolve_rollback(self.store, self.stack)
+        made = await self._plan(rules, self._state_without(kept), resolution)
         has_run, refusal = self._was_completed(revision), await self._admit_plan(made, Intent.GIT_ROLLBACK)
         return Planned(self.stack, self.state, made, self.warnings, has_run, refusal)
 
@@ -203,7 +204,7 @@ class _Planner:
         """Plan the undoing of changes by hand. It restores the running commit, so it also restores that one's jobs."""
         _keep_followed_digests(self.stack, self.state)
         rules = partial(plan, prune=True, keep_objects=True, undoes_additions=True, since=since)
-        resolution = rotations.resolve_drift(self.store, self.stack, self.state)
+        resolution = await rotations.resolve_drift(self.store, self.stack, self.state)
         made = await self._plan(rules, self._state_without(kept), resolution)
         refusal = await self._admit_plan(made, Intent.GIT_ROLLBACK)
         return Planned(self.stack, self.state, made, self.warnings, refusal=refusal)
@@ -325,7 +326,7 @@ async def _from_revision(
     revision = await asyncio.to_thread(unpack, stored.content) if stored is not None else None
     if stored is None or revision is None:
         raise NotFound(f"stack {name} has no revision {number} (flota stack history {shell_words(name)})")
-    stack = stack_of(name, revision)
+    stack = await asyncio.to_thread(stack_of, name, revision)
     stack.source = stored.compose if stored.HasField("compose") else None
     running = {}
     for spec in stack.services:
@@ -333,6 +334,7 @@ async def _from_revision(
         service = store.services.by_name(spec.annotations.name)
         if service is not None and service.spec.annotations.labels.get(IMAGE) == spec.task.container.image:
             running[spec.annotations.name] = service.spec
+        await asyncio.sleep(0)
     return stack, await op.pin_images(stack.services, fallback=running)
 
 
@@ -417,8 +419,9 @@ async def first_refusal(tx: Transaction, op: Operation, stack: str, changes: Seq
                 return Refusal(change.kind, change.name, error)
         await asyncio.sleep(0)
     intent = Intent.STACK_ROLLBACK if any(change.goes_back for change in changes) else Intent.DEPLOY
+    written = await asyncio.to_thread(changes_in, tx)
     try:
-        await admit_in_steps(Stage.RESULT, Proposal(tx, op, Origin(intent), changes_in(tx)))
+        await admit_in_steps(Stage.RESULT, Proposal(tx, op, Origin(intent), written))
     except FailedPrecondition as error:
         kind, name, why = refused_change(error.names, str(error)) or ("stack", stack, str(error))
         return Refusal(kind, name, FailedPrecondition(why))

@@ -43,14 +43,15 @@ class Resolution:
     warnings: list[str] = field(default_factory=list)
 
 
-def resolve_external(store: Store, caller: Caller, stack: Stack, state: StackState) -> Resolution:
+async def resolve_external(store: Store, caller: Caller, stack: Stack, state: StackState) -> Resolution:
     """Give each plain name its current version, but never an older one than the stack has."""
     resolution = Resolution()
     for kind in KINDS:
-        live = _live_names(state, kind)
+        live = await asyncio.to_thread(_live_names, state, kind)
         _prefix_route_names(store, stack, kind, live)
-        names = stack.undeclared(kind)
+        names = await asyncio.to_thread(stack.undeclared, kind)
         for name in sorted(names):
+            await asyncio.sleep(0)
             if (version := current_version(store, kind, name)) is None:
                 continue
             if name_of(version) != name:
@@ -89,13 +90,13 @@ def _why_kept(caller: Caller, held: File, current: File) -> str:
     return ""
 
 
-def resolve_rollback(store: Store, stack: Stack) -> Resolution:
+async def resolve_rollback(store: Store, stack: Stack) -> Resolution:
     """Give a rollback the revision's versions, and warn of removed ones that no service needs."""
     assert stack.restored is not None
     resolution = Resolution(pinned=list(stack.restored.pinned_versions))
     for kind in KINDS:
-        needed = named_by(stack.services, kind)
-        for name in sorted(used_versions(stack.restored, kind)):
+        needed = await asyncio.to_thread(named_by, stack.services, kind)
+        for name in sorted(await asyncio.to_thread(used_versions, stack.restored, kind)):
             if (version := table_of(store, kind).by_name(name)) is not None:
                 resolution.versions[kind, name] = full_name(version)
             elif name not in needed:
@@ -103,13 +104,14 @@ def resolve_rollback(store: Store, stack: Stack) -> Resolution:
     return resolution
 
 
-def resolve_drift(store: Store, stack: Stack, state: StackState) -> Resolution:
+async def resolve_drift(store: Store, stack: Stack, state: StackState) -> Resolution:
     """Give the undoing of drift the revision's versions, except where a later rotation has replaced them."""
     assert stack.restored is not None
     resolution = Resolution(pinned=list(stack.restored.pinned_versions))
     for kind in KINDS:
-        added_since = _live_names(state, kind) - named_by(stack.services, kind)
-        for name in sorted(used_versions(stack.restored, kind)):
+        added_since = await asyncio.to_thread(_live_names, state, kind)
+        added_since -= await asyncio.to_thread(named_by, stack.services, kind)
+        for name in sorted(await asyncio.to_thread(used_versions, stack.restored, kind)):
             current = _successor(store, kind, name)
             if current is not None and full_name(current) in added_since:
                 resolution.versions[kind, name] = full_name(current)

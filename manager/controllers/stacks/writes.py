@@ -61,7 +61,7 @@ def write(
 def add_proofs(changes: Iterable[StackChange], proofs: Proofs) -> None:
     """Store verified signatures with the changes that need them, so that the run does not contact a registry."""
     by_image = {wanted.image: (wanted, pinned) for wanted, pinned in proofs.items()}
-    for change in changes if proofs else ():
+    for change in changes:
         for image in set(images_of(change.service.task)) & by_image.keys():
             wanted, pinned = by_image[image]
             change.proofs.add(image=image, keys=wanted.keys, pinned=pinned)

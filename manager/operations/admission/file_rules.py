@@ -17,7 +17,7 @@ async def shared_network(proposal: Proposal) -> None:
 
 
 @whole
-def applied_keys(proposal: Proposal) -> None:
+async def applied_keys(proposal: Proposal) -> None:
     """Refuse new keys that no deploy can apply, and list all such keys for the stack's revision."""
     files, tx = proposal.files, proposal.tx
     assert files is not None
@@ -25,7 +25,7 @@ def applied_keys(proposal: Proposal) -> None:
         # The reader of the commit has accepted these.
         files.last.keys.update(f"{unapplied.VARIABLE} {name}" for name in followed.status.unset_variables)
     state = replace(files.state, all_networks={one.id: one for one in tx.networks})
-    verdict = unapplied.judge(files.stack, state, files.last)
+    verdict = await asyncio.to_thread(unapplied.judge, files.stack, state, files.last)
     files.stack.unapplied = verdict.entries
     if verdict.refusal:
         raise ShownInPlan(verdict.refusal)

@@ -2,6 +2,8 @@
 
 import asyncio
 import copy
+import hashlib
+import json
 import random
 from pathlib import Path
 
@@ -15,8 +17,11 @@ from flota.manager.migrations import migrate
 from flota.manager.store import LocalProposer
 from flota.manager.store import store as storing
 from flota.rpc.auth.callers import set_caller
+from flota.rpc.channels import local_channel
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
-from flota.v1.stack_pb2 import ApplyStackRequest
+from flota.stacks.plan import Change, DeployPlan, Step
+from flota.v1.control_pb2_grpc import ControlStub
+from flota.v1.stack_pb2 import ApplyStackRequest, GetStackRequest
 from flota.v1.users_pb2 import Owner
 from tests.unit.cli.stacks import deploy, write
 from tests.unit.cli.test_stack_leader import call, image, names, request
@@ -105,6 +110,10 @@ def test_uploads_share_one_limit_and_return_their_share_however_they_end(monkeyp
         async with upload():
             with pytest.raises(ResourceExhausted, match="other large stacks"):
                 await upload().__aenter__()
+        with monkeypatch.context() as slow:
+            slow.setattr(stack_uploads, "_UPLOAD_TIMEOUT", 0)
+            with pytest.raises(InvalidArgument, match="has not arrived within"):
+                await upload().__aenter__()
         monkeypatch.setattr(stack_uploads, "_PART_TIMEOUT", 0)
         with pytest.raises(InvalidArgument, match="no part"):
             await upload(stalls=True).__aenter__()
@@ -114,6 +123,49 @@ def test_uploads_share_one_limit_and_return_their_share_however_they_end(monkeyp
             await upload().__aenter__()
 
     asyncio.run(run())
+
+
+@pytest.mark.usefixtures("in_parts")
+def test_the_first_part_has_neither_locations_nor_additions():
+    whole = request(services(20, "image: web, links: [db]") + "  db: {image: db}")
+    whole.input.spec.additions["shop_db"].keys.append("links")
+    first, *later = sending._split(copy.deepcopy(whole))
+    assert (len(first.input.spec.locations), len(first.input.spec.additions)) == (0, 0)
+    for part in later:
+        first.input.spec.MergeFrom(part.input.spec)
+    assert first.input.spec == whole.input.spec
+
+
+def test_a_plan_names_the_changed_configs_whose_text_it_has_no_room_for(swarm, flota, tmp_path, monkeypatch):
+    monkeypatch.setattr("flota.stacks.plan._MAX_SHOWN_CONTENT", 10)
+    text = services(1, "image: web, configs: [a, b]") + "configs: {a: {content: a-NEW}, b: {content: b-NEW}}"
+    assert deploy(flota, write(tmp_path, text.replace("NEW", "old")), "-d").status == 0
+    shown = "\n".join(deploy(flota, write(tmp_path, text), "--plan").lines)
+    assert ("a-NEW" in shown, "b-NEW" in shown, "shop_b.2 is made of it" in shown) == (True, False, True)
+    assert deploy(flota, write(tmp_path, text), "-d").status == 0
+    assert swarm.cluster.store.configs.by_name("shop_b.2").spec.data == b"b-NEW"
+
+
+@pytest.mark.parametrize("count", [0, 1, 2])
+def test_a_plans_digest_is_that_of_0_11_0(count):
+    steps = (Step("service", "é", "change", (Change("image", None, "x"),)),) * count
+    whole = json.dumps([["service", "é", "change", "", [["image", None, "x"]]]] * count)
+    assert DeployPlan("shop", steps).digest == hashlib.sha256(whole.encode()).hexdigest()
+
+
+def test_a_history_in_parts_equals_the_whole_one(swarm, flota, tmp_path, monkeypatch):
+    for count in (1, 2):
+        assert deploy(flota, write(tmp_path, services(count)), "-d").status == 0
+
+    async def ask():
+        async with local_channel(f"unix://{tmp_path}/flota.sock") as channel:
+            request = GetStackRequest(name="shop", with_revisions=True, with_source=True)
+            return await ControlStub(channel).GetStack(request)
+
+    whole = asyncio.run(ask())
+    assert [revision.HasField("compose") for revision in whole.revisions] == [True, False]
+    monkeypatch.setattr("flota.manager.control.stacks._LARGE_REVISION", 0)
+    assert asyncio.run(ask()) == whole
 
 
 def test_a_leader_of_0_11_0_gets_only_the_stacks_that_it_can_deploy(swarm, flota, tmp_path, monkeypatch):
