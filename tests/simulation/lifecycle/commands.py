@@ -5,13 +5,14 @@ import copy
 import re
 from contextlib import nullcontext
 from functools import cache
+from importlib import import_module
 from math import inf
 from types import SimpleNamespace
 from unittest.mock import patch
 
 from flota.client import waiting
 from flota.client.errors import NotConverged
-from flota.manager.dispatcher import heartbeats
+from flota.manager.dispatcher import term
 from flota.manager.operations.updates.load import set_scale
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.nodes.reboots import is_pending
@@ -55,10 +56,12 @@ def play(history: History, *, until_rest: bool = False, operator=None) -> Record
     async def no_logs(*_):
         return []
 
+    # This file also runs on the releases up to 0.11.0, in which the term polls.
+    poller = term if hasattr(term, "_POLL_INTERVAL") else import_module("flota.manager.dispatcher.heartbeats")
     # Idle polls by the failure detector, and parsing the same template again, would take much of the processor time.
     with (
         patch.multiple(waiting, last_lines=no_logs, time=SimpleNamespace(monotonic=now)),
-        patch.object(heartbeats, "_POLL_INTERVAL", inf),
+        patch.object(poller, "_POLL_INTERVAL", inf),
         patch.object(task_templates, "Template", cache(task_templates.Template)),
     ):
         return virtual_time.run(main())

@@ -225,7 +225,9 @@ class RoutingMachine(Machine):
         await asyncio.sleep(1)
         if self._session is not None:
             term, session_id = self._session
-            term.sessions.leave(self.id, session_id)
+            # The first name is that of the releases up to 0.11.0.
+            leave = getattr(term, "end_session", None) or term.sessions.leave
+            leave(self.id, session_id)
         await self.lose_power()
         await asyncio.sleep(_BOOT_TIME)
         await self.describe(shutting_down=False, boot_id=str(now()))
