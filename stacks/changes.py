@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from flota.specs.access.ownership import FINGERPRINT
+from flota.specs.findings import Finding
+from flota.specs.messages.diagnostics import Wording, mention, read_field, read_list, write_field, write_list
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.rollout.slots import GOALS, Goal
 from flota.specs.versions import full_name
@@ -53,7 +55,7 @@ def deploy_changes(
     revision.versions.extend(plan.versions)
     revision.pinned_versions.extend(plan.pinned_versions)
     revision.sharing.update(plan.sharing)
-    revision.warnings.extend(storable(stack.warnings))
+    write_list(revision, "warnings", [finding.whole for finding in storable(stack.warnings)])
     revision.lists_warnings = True
     revision.unapplied.update(stack.unapplied)
     revision.lists_unapplied = stack.lists_unapplied
@@ -82,12 +84,14 @@ def removal_changes(
     changes = list(_service_removals(existing.services))
     changes += _object_removals(steps, [service.id for service in existing.services.values()], detach, "")
     changes += [
-        _warning(f"the generated secret {name} is kept, as volumes are (`flota secret rm` removes it)")
+        _warning(f"the generated secret {name} is kept, as volumes are (" + mention("secret rm") + " removes it)")
         for name in generated
         if not with_volumes
     ]
     changes += [
-        _warning(f"the external {kind} {name} is kept, as it was made by hand (`flota {kind} rm` removes it)")
+        _warning(
+            f"the external {kind} {name} is kept, as it was made by hand (" + mention(f"{kind} rm") + " removes it)"
+        )
         for kind, name in external
     ]
     return [*changes, StackChange(action=StackChange.ACTION_REMOVE_HISTORY)]
@@ -97,7 +101,8 @@ def add_findings(changes: Iterable[StackChange], findings: Sequence[str]) -> Non
     """Add the leader's findings to the revision that the changes record. Slow."""
     for change in changes:
         if change.revision and (revision := unpack(change.revision)) is not None:
-            revision.warnings[:] = storable([*findings, *revision.warnings])
+            kept = storable([*findings, *map(Finding, read_list(revision, "warnings"))])
+            write_list(revision, "warnings", [finding.whole for finding in kept])
             change.revision = pack(revision)
 
 
@@ -211,8 +216,17 @@ def _removal(step: Step, counts_as: str, may_fail: bool = False) -> StackChange:
     )
 
 
-def _warning(text: str) -> StackChange:
-    return StackChange(action=StackChange.ACTION_WARN, message=text)
+def _warning(text: Wording) -> StackChange:
+    change = StackChange(action=StackChange.ACTION_WARN)
+    write_field(change, "message", text)
+    return change
+
+
+def log_entry(text: Wording, kind: StackEvent.Kind.ValueType = StackEvent.KIND_INFO) -> StackEvent:
+    """Return an entry for a run's log, with the steps of its message or finding."""
+    event = StackEvent(kind=kind)
+    write_field(event, "text", text.whole if isinstance(text, Finding) else text)
+    return event
 
 
 def goal_of(dependency: Dependency) -> Goal:
@@ -228,7 +242,7 @@ def service_names(changes: Iterable[StackChange]) -> list[str]:
 def event_of(change: StackChange, changed: bool = True) -> StackEvent:
     """The log entry for an executed change. `changed` is False for an update that left a service as it was."""
     if change.action == StackChange.ACTION_WARN:
-        return StackEvent(kind=StackEvent.KIND_WARNING, text=change.message)
+        return log_entry(read_field(change, "message"), StackEvent.KIND_WARNING)
     if not changed:
         return StackEvent(text=f"Service {change.name} is unchanged")
     return StackEvent(text=change.message, counts_as=change.counts_as)

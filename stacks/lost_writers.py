@@ -8,6 +8,7 @@ Any other new service is stored, and waits for the other one.
 from collections.abc import Collection, Iterable
 from pathlib import PurePosixPath
 
+from flota.specs.messages.diagnostics import Diagnostic, Wording, flag
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.writers import bound_device, data_mounts
 from flota.stacks.translation.names import IMAGE
@@ -57,7 +58,7 @@ class LostWriters:
                 for parent in path.parents:
                     self._below.setdefault(parent, position)
 
-    def refusal(self, new: Service) -> str:
+    def refusal(self, new: Service) -> Wording:
         """Return why the new service must not be added beside the lost ones, or ""."""
         paths = list(map(PurePosixPath, _written(new))) if self._at else []
         positions = [self._at[one] for path in paths for one in (path, *path.parents) if one in self._at]
@@ -67,9 +68,11 @@ class LostWriters:
         lost = self._services[min(positions)]
         name, storage = lost.spec.annotations.name, common_storage(new, lost)
         kind = "bind source" if storage.startswith("/") else "volume"
-        return f"it would write to {kind} {storage}, as does service {name}, which the file has lost: {ways_out(name)}"
+        why = f"it would write to {kind} {storage}, as does service {name}, which the file has lost: "
+        return why + ways_out(name)
 
 
-def ways_out(name: str) -> str:
+def ways_out(name: str) -> Diagnostic:
     """Return what a user can do about the lost service of this name."""
-    return f"deploy with --prune, which stops {name} first; or declare both services, which may then share it"
+    pruning = "deploy with " + flag("--prune") + f", which stops {name} first"
+    return pruning + "; or declare both services, which may then share it"

@@ -14,6 +14,7 @@ from typing import Any, Literal, cast
 
 from flota.specs.access.ownership import SHARED, TAKEN_OVER
 from flota.specs.defaults import with_defaults
+from flota.specs.messages.diagnostics import Diagnostic, Wording, flag, mention, quoting, read_field, write_field
 from flota.specs.networks.port_ranges import first_ports
 from flota.specs.routing.reverse_proxy import PURPOSE
 from flota.specs.services.replicas import max_replicas
@@ -92,6 +93,16 @@ class Step:
     declared: ServiceSpec | None = field(default=None, compare=False, repr=False)
     # For a service in a stack deployed from git: the fields to write. None means the whole spec.
     fields: frozenset[str] | None = field(default=None, compare=False, repr=False)
+    # `note` as a record, if it has steps.
+    diagnostic: Diagnostic = field(default=Diagnostic(), compare=False, repr=False)
+
+    def with_note(self, note: Wording) -> Step:
+        return replace(self, note=str(note), diagnostic=Diagnostic.of(note))
+
+    @property
+    def worded_note(self) -> Diagnostic:
+        """The note with its steps."""
+        return quoting(self.note, self.diagnostic)
 
     @property
     def untouched(self) -> bool:
@@ -130,12 +141,12 @@ class DeployPlan:
         digest.update(b"]")
         return digest.hexdigest()
 
-    def with_refusal(self, kind: str, name: str, reason: str) -> DeployPlan:
+    def with_refusal(self, kind: str, name: str, reason: Wording) -> DeployPlan:
         """Return the plan with one object marked as refused by the managers."""
         if any((step.kind, step.name, step.action) == (kind, name, "refuse") for step in self.steps):
             return self
         others = tuple(step for step in self.steps if (step.kind, step.name) != (kind, name))
-        return replace(self, steps=(*others, Step(kind, name, "refuse", note=reason)))
+        return replace(self, steps=(*others, Step(kind, name, "refuse").with_note(reason)))
 
     def write_to(self, message: StackPlan) -> None:
         """Add the parts of the plan that users see to `message`."""
@@ -146,8 +157,8 @@ class DeployPlan:
                 action=step.action,
                 restarts=step.restarts,
                 tasks=step.tasks,
-                note=step.note,
             )
+            write_field(added, "note", step.worded_note)
             for each in step.changes:
                 added.differences.add(key=each.key, old=each.old, new=each.new)
 
@@ -162,7 +173,8 @@ class DeployPlan:
 
         def step(each: StackPlan.Step) -> Step:
             changes = tuple(map(change, each.differences))
-            return Step(each.kind, each.name, cast(Action, each.action), changes, each.restarts, each.tasks, each.note)
+            shown = Step(each.kind, each.name, cast(Action, each.action), changes, each.restarts, each.tasks)
+            return shown.with_note(read_field(each, "note")) if each.note else shown
 
         return cls(stack, tuple(map(step, message.steps)))
 
@@ -484,11 +496,11 @@ def differences(old: ServiceSpec, new: ServiceSpec, networks: Mapping[str, str])
 
 def _left(kind: str, name: str, prune: bool, deployed: StackState) -> Step:
     if kind == "secret" and is_generated(deployed.secrets[name]):
-        return Step(kind, name, "keep", note="it was generated, so only `flota secret rm` removes it")
+        return Step(kind, name, "keep").with_note("it was generated, so only " + mention("secret rm") + " removes it")
     if prune:
         tasks = deployed.tasks.get(name, 0) if kind == "service" else 0
         return Step(kind, name, "remove", tasks=tasks, object_id=getattr(deployed, f"{kind}s")[name].id)
-    return Step(kind, name, "keep", note="the files do not have it any longer; --prune removes it")
+    return Step(kind, name, "keep").with_note("the files do not have it any longer; " + flag("--prune") + " removes it")
 
 
 def _network(name: str, deployed: StackState, stack: Stack, spec: Any) -> Step:

@@ -85,6 +85,11 @@ class Finding(str):
         """Return the finding itself, or a plain line as a warning."""
         return warning if isinstance(warning, Finding) else cls(warning)
 
+    @property
+    def whole(self) -> Diagnostic:
+        """The whole line as a record."""
+        return self.removesuffix(str(self.diagnostic)) + self.diagnostic
+
     def but(self, **parts: Any) -> Finding:
         """Return a copy with some parts replaced."""
         return Finding(**(vars(self) | parts))

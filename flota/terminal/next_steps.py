@@ -70,15 +70,11 @@ _STEPS_OF_RUNTIME = (
         "Try sh, or use the programs of another image: flota debug --image IMAGE TASK",
     ),
 )
-# These errors quote a task's error, which is stored without a record. It has a remedy of its own if it has this mark.
-_OWN_REMEDY = {Reason.NO_RUNNING_TASK.value: "flota ", Reason.NOT_CONVERGING.value: ";"}
 
 
 def with_next_step(error: Diagnostic, command: str) -> str:
     """Return a line of an error, with the next step if one is known. `command` is such as "service create"."""
     line, names = str(error), error.names
-    if error.code in _OWN_REMEDY and _OWN_REMEDY[error.code] in line.partition(f" {names.get('name')} ")[2]:
-        return line
     for commands, reason, kinds, step in _STEPS:
         if error.code == reason and re.fullmatch(commands, command) and re.fullmatch(kinds, names.get("kind", "")):
             words = {key: name if key == "text" else shell_words(name) for key, name in names.items()}

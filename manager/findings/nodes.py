@@ -15,7 +15,7 @@ from flota.manager.homes.preflight.bind_sources import CheckTask
 from flota.manager.store import Store
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity, by_severity
-from flota.specs.messages.diagnostics import setting
+from flota.specs.messages.diagnostics import read_field, setting
 from flota.specs.nodes.node_names import node_name
 from flota.specs.task_states import is_replica, is_wanted
 from flota.specs.volumes.swaps import summarized, swapped_volumes
@@ -76,7 +76,7 @@ async def of_drain(store: Store, node: Node, plan: MaintenancePlan, check: Check
             )
             continue
         if planned.outcome == PlannedTask.OUTCOME_NO_ROOM:
-            text = f"no other node can take task {planned.name}: {planned.reason}"
+            text = f"no other node can take task {planned.name}: " + read_field(planned, "reason")
             findings.append(Finding(text, remedy=f"{remedy} until one can"))
         else:
             findings += _about(service, interruptions.of_move(store, service))

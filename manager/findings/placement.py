@@ -8,7 +8,7 @@ from random import Random
 from flota.manager.clocks.time_slicing import go_through
 from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.eligibility import eligible_nodes
-from flota.manager.eligibility.filters import explain
+from flota.manager.eligibility.filters import explain_with_causes
 from flota.manager.operations.admission.change import Change
 from flota.manager.orchestrator.model.tasks import new_task
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
@@ -137,9 +137,9 @@ async def _place_service(
     unknown = (node for node in tx.nodes if node.status.state == NodeState.NODE_STATE_UNKNOWN)
     if node := next(eligible_nodes(service.spec, unknown, tx), None):
         return Finding(f"could not check whether its tasks find nodes: the state of {node_name(node)} is unknown")
-    reason = explain(demand, snapshot.nodes.nodes.values(), snapshot.nodes)
+    reason, _ = explain_with_causes(demand, snapshot.nodes.nodes.values(), snapshot.nodes)
     subject = f"{count - len(placed)} of its {count} tasks" if placed else "its tasks"
-    text = f"{subject} cannot be placed: {reason}"
+    text = f"{subject} cannot be placed: " + reason
     if placed:
         return Finding(text, remedy=f"scale it to {len(placed)}, or add a node", key="deploy.replicas")
     for relaxed, remedy, key in _remedies(demand):

@@ -10,6 +10,7 @@ from flota.rpc.auth.rights import may_read_logs
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.error_reasons import Reason
+from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.specs.messages.wording import readable
 from flota.specs.services.task_names import BadTaskName, Match, TaskResolver
 from flota.specs.task_states import is_ready, is_running, short_name, task_name
@@ -48,7 +49,10 @@ def running_task(tables: ReadTables, wanted: str) -> Task:
         raise FailedPrecondition(f"task {task_name(match.tasks[0])} is not running: {_state(match.tasks[0])}")
     why = f": {_state(match.tasks[0])}" if match.tasks else ""
     message = f"{'task' if match.slot else 'service'} {wanted} has no running task{why}"
-    raise FailedPrecondition(message, reason=None if match.slot else Reason.NO_RUNNING_TASK, names={"name": wanted})
+    # With the reason, the command line would add a second command.
+    has_command = bool(match.tasks) and diagnostic_of_status(match.tasks[0].status).names_command
+    reason = None if match.slot or has_command else Reason.NO_RUNNING_TASK
+    raise FailedPrecondition(message, reason=reason, names={"name": wanted})
 
 
 def ready_task(tables: ReadTables, wanted: str) -> Task:

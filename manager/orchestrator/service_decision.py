@@ -22,6 +22,7 @@ from flota.manager.orchestrator.supervision.lost_nodes import returned
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.store import ReadTables
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
+from flota.specs.messages.diagnostics import write_field
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import STOP, is_asleep, is_idle, is_job, is_outdated, is_scheduled, place_of
 from flota.specs.task_states import ORCHESTRATED, is_replica, is_wanted, of_kinds
@@ -188,9 +189,9 @@ def _amend_tasks(service: Service, tasks: list[Task], world: World, decision: De
 def _record_blocked_stops(tasks: Iterable[Task], world: World, decision: Decision) -> None:
     """Store in the tasks what their planned stops wait for."""
     for task in tasks:
-        if (cause := decision.blocked.get(task.id, "")) != task.blocked_by:
+        if str(cause := decision.blocked.get(task.id, "")) != task.blocked_by:
             changed = copy.deepcopy(task)
-            changed.blocked_by = cause
+            write_field(changed, "blocked_by", cause)
             changed.blocked_since.CopyFrom(timestamp(world.now))
             decision.amendments.append(changed)
 

@@ -13,6 +13,7 @@ from itertools import pairwise
 
 from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.problems.tracker import RESOLVE_AFTER
+from flota.specs.messages.diagnostics import Diagnostic, read_field, read_list, write_list
 from flota.specs.messages.problems import HISTORY_SECONDS, is_advice
 from flota.v1.problems_pb2 import PastProblem, Problem
 
@@ -98,7 +99,7 @@ def _opened(problem: Problem, cause: str, previous: PastProblem | None, now: flo
     sequence = 1 if previous is None else previous.sequence + 1
     # A problem whose outages add up keeps its first start time in the list.
     overlaps = previous is not None and seconds(problem.since) < seconds(previous.end)
-    return PastProblem(
+    entry = PastProblem(
         id=f"{problem.id} {problem.code} {sequence}",
         problem_id=problem.id,
         sequence=sequence,
@@ -108,11 +109,12 @@ def _opened(problem: Problem, cause: str, previous: PastProblem | None, now: flo
         name=problem.name,
         stack=problem.stack,
         admin_only=problem.admin_only,
-        texts=[problem.text],
         start=timestamp(now) if overlaps else problem.since,
         occurrences=1,
         cause=cause,
     )
+    write_list(entry, "texts", [read_field(problem, "text")])
+    return entry
 
 
 def _continued(entry: PastProblem, problem: Problem, cause: str) -> PastProblem:
@@ -123,7 +125,7 @@ def _continued(entry: PastProblem, problem: Problem, cause: str) -> PastProblem:
     if not is_worse and (texts, cause) == (list(entry.texts), entry.cause) and not entry.HasField("end"):
         return entry
     continued = copy.deepcopy(entry)
-    continued.texts[:] = texts
+    _set_texts(continued, texts, read_field(problem, "text"))
     continued.cause = cause
     continued.severity = max(entry.severity, problem.severity)
     if entry.HasField("end"):
@@ -141,12 +143,18 @@ def _merge_shortest_pair(entries: list[PastProblem]) -> None:
 
 def _merged(first: PastProblem, second: PastProblem) -> PastProblem:
     merged = copy.deepcopy(first)
-    merged.texts[:] = _distinct([*first.texts, *second.texts])
+    _set_texts(merged, _distinct([*first.texts, *second.texts]), *read_list(second, "texts"))
     merged.severity = max(first.severity, second.severity)
     merged.cause = first.cause or second.cause
     merged.occurrences += second.occurrences
     merged.end.CopyFrom(second.end)
     return merged
+
+
+def _set_texts(entry: PastProblem, texts: Iterable[str], *added: Diagnostic) -> None:
+    """Set the entry's texts, each of which is one of its own or an added one."""
+    records = {str(record): record for record in (*read_list(entry, "texts"), *added)}
+    write_list(entry, "texts", [records[text] for text in texts])
 
 
 def _distinct(texts: Iterable[str]) -> list[str]:

@@ -24,6 +24,7 @@ from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.problems.catalogue import CODES
 from flota.manager.problems.model import CRITICAL, Finding
 from flota.manager.store.tables import Reader
+from flota.specs.messages.diagnostics import quoting, read_field, write_field
 from flota.v1.problems_pb2 import Problem
 
 RESOLVE_AFTER = 30.0
@@ -135,7 +136,9 @@ class Tracker:
             problem = record_of(entry.problem, entry.since)
             if recurs:
                 subject = f"{problem.text}; it" if is_present else f"{problem.kind} {problem.name}"
-                problem.text, problem.severity = f"{subject} {self._outages[id].summary()}", CRITICAL
+                text = quoting(f"{subject} {self._outages[id].summary()}", read_field(problem, "text"))
+                write_field(problem, "text", text)
+                problem.summary, problem.severity = "", CRITICAL
             else:
                 problem.pending = entry.is_pending(now)
             if (record := records.get(id)) is not None and _covers(record, problem, now):

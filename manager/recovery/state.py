@@ -92,5 +92,6 @@ def _forget_copies(home: VolumeHome) -> None:
     home.ClearField("copies")
     home.ClearField("later_states")
     home.ClearField("copy_trouble")
+    home.ClearField("copy_trouble_diagnostic")
     home.ClearField("former_homes")
     home.ClearField("promoted")

@@ -163,6 +163,7 @@ class Assigner:
         placed = self._placement.place(groups.values(), now)
         outcome.placed += placed.placed
         outcome.causes |= placed.causes
+        outcome.records |= placed.records
         by_id = {task.id: task for task in tasks}
         for task_id, why in placed.unplaced:
             task = by_id[task_id]

@@ -17,6 +17,7 @@ from flota.manager.eligibility.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.candidates import CandidateCache, Zone
 from flota.manager.scheduler.score import Scorer
 from flota.specs.limits import DEFAULT_REPLICAS_PER_NODE
+from flota.specs.messages.diagnostics import Diagnostic, quoting
 from flota.v1.types_pb2 import GenericResource
 
 # The figures that explain a placement: (number of candidate nodes, the service's tasks on the chosen node, all tasks on
@@ -51,6 +52,12 @@ class Outcome:
     unplaced: list[tuple[str, str]] = field(default_factory=list)
     # By task id: the codes of these reasons.
     causes: dict[str, Causes] = field(default_factory=dict)
+    # By task id: the filters' part of these reasons.
+    records: dict[str, Diagnostic] = field(default_factory=dict)
+
+    def with_steps(self, task_id: str, why: str) -> Diagnostic:
+        """Return the reason why a task is unplaced as a record."""
+        return quoting(why, self.records.get(task_id, ""))
 
 
 class Placement:
@@ -77,7 +84,8 @@ class Placement:
             if len(placed) < len(group.task_ids):
                 why, causes = explain_with_causes(group.demand, self._nodes.nodes.values(), self._nodes)
                 unplaced = [id for id in group.task_ids if not self._nodes.holds(id)]
-                outcome.unplaced += [(id, why) for id in unplaced]
+                outcome.unplaced += [(id, str(why)) for id in unplaced]
+                outcome.records |= dict.fromkeys(unplaced, why)
                 outcome.causes |= dict.fromkeys(unplaced, causes)
         return outcome
 
@@ -88,7 +96,8 @@ class Placement:
             outcome.unplaced.append((task_id, "no suitable node (its node is gone)"))
         elif first_refusal(demand, info, self._nodes) is not None:
             why, outcome.causes[task_id] = explain_with_causes(demand, [info], self._nodes)
-            outcome.unplaced.append((task_id, why))
+            outcome.unplaced.append((task_id, str(why)))
+            outcome.records[task_id] = why
         else:
             outcome.placed.append(self._assume(task_id, info, demand, 1))
 

@@ -49,7 +49,7 @@ async def test_only_a_port_on_loopback_gets_the_hint_about_the_address(on_loopba
     life = Life(Node(on_loopback=on_loopback), new)
     await asyncio.sleep(15)
     new.status.CopyFrom(garbled(life.controller.status))
-    assert ("correct the address" in port_hint(new, [])) == bool(on_loopback)
+    assert ("correct the address" in str(port_hint(new, []))) == bool(on_loopback)
 
 
 @pytest.mark.parametrize("on_loopback", [[80], []])

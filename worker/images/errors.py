@@ -13,6 +13,7 @@ from flota.rpc.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.messages.error_reasons import Reason
 from flota.worker.images.layers.compression import Damaged
 
@@ -51,7 +52,7 @@ class ImageInUse(FailedPrecondition):
 class PullRefused(PermissionDenied):
     """The registry denies access to the image. The message is for users, and `detail` is the registry's own text."""
 
-    def __init__(self, message: str, detail: str = "") -> None:
+    def __init__(self, message: Wording, detail: str = "") -> None:
         super().__init__(message)
         self.detail = detail
 

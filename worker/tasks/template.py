@@ -13,6 +13,8 @@ from functools import partial
 from urllib.parse import quote
 
 from flota.specs.ids import container_id
+from flota.specs.messages.diagnostics import Diagnostic
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.messages.error_texts import shortened
 from flota.specs.networks.network_options import HOST
 from flota.specs.services.secret_variables import secrets_in
@@ -37,6 +39,7 @@ _MARK = "{{"
 _HIDDEN = "it fails on a value that may be secret, so the reason is not shown"
 # The size of NAME=VALUE in bytes at which execve fails: the kernel's MAX_ARG_STRLEN.
 _TOO_LARGE_VARIABLE = 128 << 10
+_READ_THE_FILE = Diagnostic("; read the file instead", Reason.EXPLAINED)
 
 
 def expanded(task: Task, node: NodeFacts) -> Task:
@@ -103,10 +106,10 @@ def with_secrets(assigned: Task, task: Task, node: NodeFacts, payloads: SecretFi
         what = f"environment variable {name}"
         variable = f"{name}={_render_confidential(what, template, task, node, payloads, secret, budget)}"
         if "\0" in variable:
-            raise BadContainer(f"invalid {what}: its secret contains a NUL character; read the file instead")
+            raise BadContainer(f"invalid {what}: its secret contains a NUL character" + _READ_THE_FILE)
         if len(variable.encode()) >= _TOO_LARGE_VARIABLE:
             limit = f"{_TOO_LARGE_VARIABLE >> 10}KiB"
-            raise BadContainer(f"invalid {what}: with its secret it has {limit} or more; read the file instead")
+            raise BadContainer(f"invalid {what}: with its secret it has {limit} or more" + _READ_THE_FILE)
         result.spec.container.env[index] = variable
     return result
 

@@ -17,6 +17,7 @@ from flota.base.files.durable_files import write_durably
 from flota.base.files.format_versions import Unreadable, parse_message
 from flota.base.files.path_checks import is_symlink
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Diagnostic, offer
 from flota.specs.volumes.lineage import OLDER_THAN_COPY, difference, is_removed
 from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.volume_labels import ANONYMOUS
@@ -39,12 +40,13 @@ def is_marked(volume: Volume) -> bool:
     return is_named and (not volume.options or may_be_local(volume.options))
 
 
-def refusal(name: str, fault: str) -> str:
+def refusal(name: str, fault: str) -> Diagnostic:
     """Return the error message for using a volume with this fault."""
     return (
         f"the storage of volume {name} {fault}: mount the right one, "
-        f"or use it as it is with `flota volume create --accept --node {shell_words(platform.node(), name)}` "
-        "(outside a swarm, without --node)"
+        "or use it as it is with "
+        + offer(f"flota volume create --accept --node {shell_words(platform.node(), name)}", "`{}`")
+        + " (outside a swarm, without --node)"
     )
 
 

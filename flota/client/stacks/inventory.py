@@ -7,6 +7,7 @@ from typing import NamedTuple
 from flota.client.errors import Missing
 from flota.client.session import Session
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Wording, read_field
 from flota.specs.stacks.stack_records import is_record
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.names import NAMESPACE
@@ -32,6 +33,8 @@ class Revision(NamedTuple):
     outcome: str
     # As in StoredRevision.
     unproven_services: Sequence[str] = ()
+    # `outcome` with its steps.
+    diagnostic: Wording = ""
 
 
 def of_stack(name: str) -> ListFilters:
@@ -80,7 +83,7 @@ async def history(session: Session, name: str) -> list[Revision]:
     """The revisions of a stack, the newest first."""
     stored = (await session.control.GetStack(GetStackRequest(name=name, with_revisions=True))).revisions
     return [
-        Revision(revision, each.outcome, each.unproven_services)
+        Revision(revision, each.outcome, each.unproven_services, read_field(each, "outcome"))
         for each in stored
         if (revision := unpack(each.content)) is not None
     ]

@@ -13,7 +13,7 @@ from flota.client.session import Session
 from flota.client.stacks.inventory import services_of
 from flota.client.stacks.reporting import Reporter, wait_for
 from flota.specs.findings import Finding
-from flota.specs.messages.diagnostics import Diagnostic
+from flota.specs.messages.diagnostics import Diagnostic, quoting, read_field
 from flota.specs.stacks.stack_releases import mix_of
 from flota.v1.stack_pb2 import Release, StackEvent, StackRun, WatchStackRunRequest
 lazy from flota.client.waiting import Display, failure_report
@@ -64,8 +64,9 @@ class RunWatcher:
                     # A leader of 0.11.0 sends no records.
                     records = chain(run.remedies, repeat(Diagnostic().to_message()))
                     advice = list(map(Diagnostic.read, records, run.advice, strict=False))
-                    error = await failure_report(self._session, run.failure, run.failed_task_id, advice)
-                    raise error if self._reporter.converging else ClientError([run.failure, *advice], log=error.log)
+                    failure = quoting(run.failure, read_field(run, "failure"))
+                    error = await failure_report(self._session, failure, run.failed_task_id, advice)
+                    raise error if self._reporter.converging else ClientError([failure, *advice], log=error.log)
                 if run.finished:
                     return True
         finally:

@@ -5,7 +5,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from flota.client.stacks.inventory import tasks_of
-from flota.specs.findings import Finding, grouped
+from flota.specs.findings import Finding, Severity, grouped
+from flota.specs.messages.diagnostics import read_field
 from flota.v1.stack_pb2 import StackEvent
 lazy from flota.client.session import Session
 lazy from flota.client.waiting import Display, Waiter
@@ -80,7 +81,8 @@ class Reporter:
         self.changed = self.changed or bool(event.counts_as)
         match event.kind:
             case StackEvent.KIND_WARNING:
-                self.warn_once(Finding.from_message(event.finding) if event.HasField("finding") else event.text)
+                has_parts = event.HasField("finding")
+                self.warn_once(Finding.from_message(event.finding) if has_parts else Finding(read_field(event, "text")))
             case StackEvent.KIND_NOT_REMOVED:
                 self.not_removed.append(event.text)
             case StackEvent.KIND_WAIT_FOR_DEPENDENCIES:
@@ -91,7 +93,7 @@ class Reporter:
                 self.converging = True
                 return self.display(len(event.waits_for) > 1) if event.waits_for else None
             case _:
-                self.say(event.text)
+                self.say(Finding(read_field(event, "text"), Severity.NOTE))
         return None
 
 

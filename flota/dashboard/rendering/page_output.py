@@ -42,6 +42,9 @@ def _shown(value: Any, rights: Rights, stack: str) -> Any:
         return value if rights.owns(stack) or (text := without_output(value)) == value else text
     if isinstance(value, Diagnostic) and value.output and not rights.owns(stack):
         return value.before_output + MASK
+    if isinstance(value, Diagnostic):
+        # The words that mark output may be in one part, and the output in the next.
+        return value if (text := _shown(whole := str(value), rights, stack)) is whole else text
     if (own := _stack_of(value)) is not None:
         stack = own
     if isinstance(value, Message):

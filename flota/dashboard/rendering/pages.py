@@ -40,6 +40,7 @@ from flota.dashboard.state.usage_history import Figures
 from flota.dashboard.state.view_models import Views
 from flota.specs.findings import grouped
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import read_list
 from flota.specs.messages.wording import brief
 from flota.stacks.port_changes import condensed
 
@@ -129,6 +130,7 @@ def environment() -> jinja2.Environment:
         "for_page": for_page,
         "grouped": grouped,
         "readable": brief,
+        "read_list": read_list,
         "segment": segment,
         "web_page": web_page_of,
     }

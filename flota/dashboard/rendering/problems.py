@@ -5,10 +5,12 @@ from typing import NamedTuple
 
 from aiohttp import web
 
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.page_output import for_user
 from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, segment
 from flota.dashboard.rendering.remedies import Remedy, fix_in_words, remedies
 from flota.dashboard.state.tones import tone_of
+from flota.specs.messages.diagnostics import read_field
 from flota.specs.messages.problems import by_cause, critical_first, is_advice, is_expected, may_see, severity_word
 from flota.specs.messages.wording import brief
 from flota.v1.problems_pb2 import Problem
@@ -60,7 +62,7 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown
     def row(problem: Problem, *consequences: Problem) -> ProblemRow:
         return ProblemRow(
             problem,
-            _without_reason(brief(problem.text), brief(shown_errors)),
+            _text_of(problem, shown_errors),
             link_of(problem),
             tone_of([problem], "off"),
             "waiting" if is_expected(problem) else severity_word(problem),
@@ -84,11 +86,11 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown
     )
 
 
-def _without_reason(text: str, shown_errors: str) -> str:
-    """Shorten "what happened: reason" if the page shows the reason elsewhere."""
-    summary, _, reason = text.partition(": ")
-    reason, separator, rest = reason.partition("; ")
-    return summary + separator + rest if reason.removesuffix("…") in shown_errors else text
+def _text_of(problem: Problem, shown_errors: str) -> str:
+    """Return the problem's text, or only its summary if the page shows the rest elsewhere."""
+    rest = problem.text.removeprefix(f"{problem.summary}: ").removesuffix("…")
+    is_shown = problem.summary and brief(rest) in brief(" ".join(shown_errors.split()))
+    return brief(for_page(problem.summary if is_shown else read_field(problem, "text")))
 
 
 def problems_of(request: web.Request, kind: str, name: str | None = None) -> ProblemList:

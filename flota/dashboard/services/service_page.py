@@ -86,7 +86,7 @@ async def service(request: web.Request) -> web.StreamResponse:
                 request, lambda problem: (problem.kind, problem.name) in objects, crash.error if crash else ""
             ),
             "ports": ports_of(stored, tables),
-            "named": task_renamer(tasks),
+            "named": task_renamer(tasks, cluster.storage.homes),
             "listing": task_listing(request, found.cells, used, names),
             "may_edit": await editable(found.id),
             "names": names,

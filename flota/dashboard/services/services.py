@@ -319,7 +319,7 @@ def question(title: str, text: str, verdicts: list[NodeVerdict], more: int) -> Q
 @routes.get("/services/{name}/placement")
 async def placement(request: web.Request) -> web.StreamResponse:
     """`service explain` as a page: by node and filter."""
-    session = session_of(request)
+    session, cluster = session_of(request), request.app[CLUSTER]
 
     async def make() -> Mapping[str, Any]:
         found = find(request)
@@ -341,7 +341,7 @@ async def placement(request: web.Request) -> web.StreamResponse:
         return {
             "service": found,
             "questions": questions,
-            "named": task_renamer(request.app[CLUSTER].tables.of_service.get(found.id, {}).values()),
+            "named": task_renamer(cluster.tables.of_service.get(found.id, {}).values(), cluster.storage.homes),
             "decisions": sorted(decisions, key=lambda each: natural(each[0])),
         }
 

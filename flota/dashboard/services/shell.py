@@ -54,7 +54,9 @@ async def task(request: web.Request) -> web.StreamResponse:
         return {
             "task": found,
             "problems": problems_of(request, "service", found.service_annotations.name),
-            "named": task_renamer(app[CLUSTER].tables.of_service.get(found.service_id, {}).values()),
+            "named": task_renamer(
+                app[CLUSTER].tables.of_service.get(found.service_id, {}).values(), app[CLUSTER].storage.homes
+            ),
             "is_ready": cell is not None and cell.style in ("ok", "new", "old"),
             "name": display_name(found) if found.slot else found.service_annotations.name,
             "node": nodes.get(found.node_id, ""),

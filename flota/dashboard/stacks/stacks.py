@@ -14,6 +14,7 @@ from flota.client.stacks.inventory import find_revision, history, inventory
 from flota.client.stacks.releases import abort_findings, decide, release_of
 from flota.client.stacks.reporting import GroupingReporter, Reporter
 from flota.client.text.formatting import natural, seconds_of
+from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.actions import JOBS, Job, done, field_of
 from flota.dashboard.rendering.listing import Listing
 from flota.dashboard.rendering.pages import CLUSTER, VIEWS, browser_session_of, require, segment, session_of, show
@@ -27,6 +28,7 @@ from flota.dashboard.state.tones import RANKS, count_of, tone_of
 from flota.dashboard.state.view_models import ServiceView, urgent_first
 from flota.specs.access.dashboard import host_of
 from flota.specs.findings import Finding
+from flota.specs.messages.diagnostics import read_list
 from flota.specs.messages.problems import is_advice
 from flota.specs.messages.wording import brief
 from flota.specs.stacks import stack_releases
@@ -105,12 +107,14 @@ async def stack(request: web.Request) -> web.StreamResponse:
         if release.state in (Release.STATE_FAILED, Release.STATE_ROLLED_BACK):
             state, note = stack_releases.state_name(release.state), stack_releases.summary(release)
         error = release.reason if note else ""
-        outcomes = [each.outcome for each in revisions]
-        if error and outcomes and error[:_COMPARED_LENGTH] in outcomes[0]:
+        outcomes = [each.diagnostic for each in revisions]
+        if error and outcomes and error[:_COMPARED_LENGTH] in revisions[0].outcome:
             outcomes[0] = state
         # A job has run with its user's rights, and prints the logs of failed tasks.
         lines = job.lines if job and browser_session_of(request).rights.change(name) else ()
         shown_errors = f"{note} {git.note}" if git else note
+        is_repeated = git and error and error in str(git.note)
+        worded_error = for_page(stack_releases.with_steps(release, error))
         return {
             **objects,
             "is_removable": is_removable,
@@ -120,11 +124,11 @@ async def stack(request: web.Request) -> web.StreamResponse:
             "status": _status(request, name),
             "problems": problem_list(request, lambda problem: problem.stack == name, shown_errors),
             "sync_question": sync_question(name),
-            "log": [(tone, rest) for tone, text in lines if (rest := _without(error, text))],
+            "log": [(tone, rest) for tone, text in lines if (rest := _without(worded_error, text))],
             "services": services,
             "job": job,
             "release_state": state if note else "",
-            "release_note": "" if git and error and error in git.note else note,
+            "release_note": stack_releases.with_steps(release, note) if note and not is_repeated else "",
             "route": host_of(app[CLUSTER].cluster),
             "git": git,
             "followed": from_git,
@@ -136,7 +140,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
                     "source": each.revision.source,
                     "summary": each.revision.summary,
                     "outcome": outcome,
-                    "warnings": list(each.revision.warnings),
+                    "warnings": read_list(each.revision, "warnings"),
                 }
                 for each, outcome in zip(revisions, outcomes, strict=True)
             ],

@@ -8,6 +8,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.client.stacks.git_sync import followed
 from flota.client.text.formatting import seconds_of
+from flota.specs.messages.diagnostics import Wording, quoting, read_field
 from flota.specs.stacks.git_sync import short, state_of
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
@@ -39,7 +40,7 @@ class Following(NamedTuple):
     commit: str
     tone: str
     state: str
-    note: str
+    note: Wording
     looked_at: float
     stack: str
 
@@ -48,7 +49,8 @@ def following(stack: FollowedStack) -> Following:
     """Return the display status of a followed stack."""
     status, (state, note) = stack.status, state_of(stack.status)
     tone = _TONES.get(state, "busy")
-    return Following(short(status.commit), tone, state, note, seconds_of(status.looked_at), stack.name)
+    worded = note and quoting(note, read_field(status, "failure"), read_field(status.run, "reason"))
+    return Following(short(status.commit), tone, state, worded, seconds_of(status.looked_at), stack.name)
 
 
 def web_page_of(url: str) -> str:

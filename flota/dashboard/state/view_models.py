@@ -14,6 +14,7 @@ from flota.client.text.summaries import display_name, mode_words, ports_text, wa
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.state.tones import RANKS, status_with
 from flota.specs.docker_api.values import word
+from flota.specs.messages.diagnostics import quoting, read_field
 from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.specs.messages.wording import brief
 from flota.specs.rollout import slots, updates
@@ -24,7 +25,7 @@ from flota.specs.services.schedules import FAILURES, last_result, state_word
 from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
 from flota.specs.task_states import is_one_off, is_presumed_lost, is_release, is_terminal
 from flota.stacks.translation.names import NAMESPACE
-from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.problems_pb2 import Problem
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.types_pb2 import (
@@ -214,14 +215,20 @@ def urgent_first(services: Iterable[ServiceView]) -> list[ServiceView]:
     return sorted(services, key=lambda service: RANKS[service.tone])
 
 
-def task_renamer(tasks: Iterable[Task]) -> Callable[[str], str]:
-    """Return a function that replaces the short ids of these tasks in a text by their names."""
+def task_renamer(tasks: Iterable[Task], homes: Iterable[VolumeHome] = ()) -> Callable[[str], str]:
+    """Return a function that words a text about these tasks for a page, with their names in place of their short ids.
+
+    The text may quote the error of a task, or of a volume's move.
+    """
     by_id = {task.id[:12]: task for task in tasks}
+    errors = {diagnostic_of_status(task.status) for task in by_id.values() if task.status.diagnostic.steps}
+    errors |= {read_field(home.move, "error") for home in homes if home.move.error_diagnostic.steps}
+    longest_first = sorted(errors, key=lambda error: -len(str(error)))
 
     def name(match: re.Match[str]) -> str:
         return f"task {display_name(by_id[match[1]])}" if match[1] in by_id else match[0]
 
-    return lambda text: re.sub(r"(?:task )?\b([0-9a-z]{12})\b", name, for_page(brief(text)))
+    return lambda text: re.sub(r"(?:task )?\b([0-9a-z]{12})\b", name, brief(for_page(quoting(text, *longest_first))))
 
 
 def _coloured[View: (ServiceView, NodeView)](view: View, problems: list[Problem]) -> View:

@@ -18,6 +18,7 @@ from flota.dashboard.state.cluster import Watched
 from flota.dashboard.state.tones import status_with, tone_of
 from flota.dashboard.volumes.volume_sizes import SIZES
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Wording, read_field
 from flota.specs.volumes.backup_status import remark, state, subject, time_taken
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupStatus
@@ -62,7 +63,7 @@ class VolumeRow(NamedTuple):
     is_home: bool
     tone: str
     words: str
-    note: str
+    note: Wording
     copies: list[tuple[str, float]]
     backups: list[BackupRow]
     # Whether another node is the volume's home, so that no task mounts this directory.
@@ -253,7 +254,7 @@ def _is_lost(node_id: str, cluster: Watched) -> bool:
     return node is None or node.status.state == NodeState.NODE_STATE_DOWN
 
 
-def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: Watched) -> tuple[str, str, str]:
+def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: Watched) -> tuple[str, str, Wording]:
     """Return the volume's status colour, status text and a longer note, before problems are applied."""
     node = cluster.tables.nodes.get(node_id)
     if _is_lost(node_id, cluster):
@@ -272,8 +273,8 @@ def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: W
         step = "copying while its tasks run" if move.phase == VolumeMove.PHASE_COPYING else "copying the rest"
         return "busy", f"moving to {target}", f"{size(move.size_bytes)}, {step}"
     if home.copy_trouble:
-        return "busy", "copy behind", home.copy_trouble
+        return "busy", "copy behind", read_field(home, "copy_trouble")
     if move.phase == VolumeMove.PHASE_FAILED and move.source_id == node_id:
-        return "busy", "move failed", move.error
+        return "busy", "move failed", read_field(move, "error") if move.error else ""
     has_moved = move.phase in (VolumeMove.PHASE_ARRIVED, VolumeMove.PHASE_DONE) and move.target_id == node_id
     return "ok", "ready", f"moved from {_hostname(move.source_id, cluster)}" if has_moved else ""

@@ -9,8 +9,9 @@ words, so the other clients can no longer use their own. Any exception takes a r
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from flota.specs.messages.command_lines import shell_words
 from flota.v1 import diagnostics_pb2 as api
 
 # In a whole message, these words precede the output. It is the only way to find the output in a text without a record:
@@ -28,6 +29,7 @@ class Step(NamedTuple):
     command: str = ""
     flag: str = ""
     in_file: str = ""
+    action: str = ""
 
 
 @dataclass(frozen=True)
@@ -46,7 +48,9 @@ class Diagnostic:
 
     @classmethod
     def from_message(cls, record: api.Diagnostic) -> Diagnostic:
-        steps = tuple(Step(one.words, one.typed, one.command, one.flag, one.in_file) for one in record.steps)
+        steps = tuple(
+            Step(one.words, one.typed, one.command, one.flag, one.in_file, one.action) for one in record.steps
+        )
         return cls(record.text, record.code, dict(record.names), record.output, steps)
 
     @classmethod
@@ -70,6 +74,11 @@ class Diagnostic:
     def commands(self) -> list[str]:
         """The commands that a client may offer to run."""
         return [step.command for step in self.steps if step.command]
+
+    @property
+    def names_command(self) -> bool:
+        """Whether a step offers or mentions a command."""
+        return any(step.command or step.action for step in self.steps)
 
     @property
     def before_output(self) -> str:
@@ -114,9 +123,55 @@ def diagnostic_of(error: BaseException) -> Diagnostic:
     return Diagnostic(str(error))
 
 
+def quoting(whole: str, *quoted: Wording) -> Diagnostic:
+    """Return the record of a text that quotes other messages. It gets their steps, but not their codes and names.
+
+    A message that was cut short keeps the steps that the text still has.
+    """
+    for record in map(Diagnostic.of, quoted):
+        for count in range(len(record.steps), 0, -1):
+            kept = Diagnostic(record.text, output=record.output, steps=record.steps[:count])
+            if (words := str(kept)) and words in whole:
+                before, _, after = whole.partition(words)
+                return quoting(before, *quoted) + kept + quoting(after, *quoted)
+    return Diagnostic(whole)
+
+
+def read_field(message: Any, name: str) -> Diagnostic:
+    """Return a string field of a protobuf message, with the record in the field NAME_diagnostic."""
+    return Diagnostic.read(getattr(message, f"{name}_diagnostic"), getattr(message, name))
+
+
+def write_field(message: Any, name: str, wording: Wording) -> None:
+    """Set a string field of a protobuf message, and set or clear its record in the field NAME_diagnostic."""
+    setattr(message, name, str(wording))
+    message.ClearField(f"{name}_diagnostic")
+    if (record := Diagnostic.of(wording).for_any_release()) is not None:
+        getattr(message, f"{name}_diagnostic").CopyFrom(record)
+
+
+def read_list(message: Any, name: str) -> list[Diagnostic]:
+    """Return a repeated string field of a protobuf message, with the records in the field NAME_diagnostics."""
+    records = {str(record): record for record in map(Diagnostic.from_message, getattr(message, f"{name}_diagnostics"))}
+    return [records.get(text, Diagnostic(text)) for text in getattr(message, name)]
+
+
+def write_list(message: Any, name: str, wordings: Iterable[Wording]) -> None:
+    """Set a repeated string field of a protobuf message, and its records in the field NAME_diagnostics."""
+    records = list(map(Diagnostic.of, wordings))
+    getattr(message, name)[:] = map(str, records)
+    message.ClearField(f"{name}_diagnostics")
+    getattr(message, f"{name}_diagnostics").extend(filter(None, map(Diagnostic.for_any_release, records)))
+
+
 def offer(command: str, typed: str = "{}") -> Diagnostic:
     """Return the step that is a whole command line, which runs as it is. `typed` words it, as in "run `{}`"."""
     return Diagnostic(steps=(Step(typed=typed.format(command), command=command),))
+
+
+def mention(action: str, *arguments: str) -> Diagnostic:
+    """Return the step that names a command as a noun, as in "only `flota secret rm` removes it"."""
+    return Diagnostic(steps=(Step(typed=f"`flota {shell_words(*action.split(), *arguments)}`", action=action),))
 
 
 def flag(name: str, typed: str = "") -> Diagnostic:
@@ -129,11 +184,11 @@ def setting(typed: str, in_file: str = "") -> Diagnostic:
     return Diagnostic(steps=(Step(typed=typed, in_file=in_file),))
 
 
-def joined(steps: Iterable[Diagnostic], separator: str = "; ") -> Diagnostic:
+def joined(steps: Iterable[Wording], separator: str = "; ") -> Diagnostic:
     """Return the steps as one remedy."""
     remedy = Diagnostic()
     for step in steps:
-        remedy += separator + step if str(remedy) else step
+        remedy += separator + step if remedy.text or remedy.steps else step
     return remedy
 
 

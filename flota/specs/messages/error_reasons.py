@@ -63,6 +63,8 @@ class Reason(StrEnum):
     UNSPLIT_COMMAND = "unsplit-command"
     # The service with this `name` does not converge, and its task's error has no code.
     NOT_CONVERGING = "not-converging"
+    # A task's error or a rollout's message goes on to say what is wrong or what to do, so a client adds no step.
+    EXPLAINED = "explained"
 
 
 # The errors that arrive as text alone. These phrases never change.

@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterable
 
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Diagnostic, Wording, flag, setting
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.messages.status_phrases import causes_of
 from flota.specs.networks.listening_ports import EPHEMERAL_PORTS, UDP, exposed_ports, ports_in_words, reported_ports
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports
@@ -16,14 +18,20 @@ from flota.specs.syntax.wait_for_ports import ports_text
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import PortConfig
 
-SETS_PORTS = "flota service update --wait-for-ports"
+_FLAG = "--wait-for-ports"
+WAIT_FOR_PORTS = setting(_FLAG, "x-flota.wait_for_ports")
 _EFFECT = "to count it as ready and stop any old tasks"
 
 
-def port_hint(task: Task, tasks: Iterable[Task]) -> str:
+def port_hint(task: Task, tasks: Iterable[Task]) -> Wording:
     """Return a remark on how to end a task's wait for ports; empty if it only has to open the listed ones."""
     hint = _correction(task, tasks) or _override(task)
-    return f" ({hint})" if hint else ""
+    return " (" + hint + ")" if hint else ""
+
+
+def port_commands(message: Diagnostic) -> list[str]:
+    """Return the commands with which the hints in a message set the list of ports."""
+    return [step.typed for step in message.steps if step.flag == _FLAG]
 
 
 def listens_elsewhere(task: Task, tasks: Iterable[Task]) -> bool:
@@ -31,7 +39,7 @@ def listens_elsewhere(task: Task, tasks: Iterable[Task]) -> bool:
     return bool(_correction(task, tasks))
 
 
-def _correction(task: Task, tasks: Iterable[Task]) -> str:
+def _correction(task: Task, tasks: Iterable[Task]) -> Wording:
     missing = {*task.awaited_ports, *task.served_ports} - reported_ports(task.status.container)
     if task.declares_ports and (hint := _about_published_ports(task, missing)):
         return hint
@@ -42,17 +50,17 @@ def _correction(task: Task, tasks: Iterable[Task]) -> str:
     if not others:
         return ""
     if targets:
-        settings = _target_setting(task, targets) + " and --wait-for-ports" * task.declares_ports
-        return f"{_instead(others, targets)}: correct the program, or {settings}"
+        hint = f"{_instead(others, targets)}: correct the program, or " + _target_setting(task, targets)
+        return hint + " and " + WAIT_FOR_PORTS if task.declares_ports else hint
     if task.declares_ports:
         listed = ports_text(task.awaited_ports)
-        return f"it listens on {ports_in_words(others)}, but --wait-for-ports lists {listed}: correct the list"
+        return f"it listens on {ports_in_words(others)}, but " + WAIT_FOR_PORTS + f" lists {listed}: correct the list"
     if _open_targets(task):
         return ""
-    return f"{_instead(others, missing)}; if its clients use that, {_EFFECT}: {_command(task, others)}"
+    return f"{_instead(others, missing)}; if its clients use that, {_EFFECT}: " + _command(task, others)
 
 
-def _about_published_ports(task: Task, missing: set[int]) -> str:
+def _about_published_ports(task: Task, missing: set[int]) -> Wording:
     """Return the correction for a list that names a published port instead of its target, or ""."""
     mistaken: dict[int, int] = {}
     candidates = missing - exposed_ports(task)
@@ -63,10 +71,9 @@ def _about_published_ports(task: Task, missing: set[int]) -> str:
     if not mistaken:
         return ""
     corrected = {mistaken.get(port, port) for port in task.awaited_ports}
-    return (
-        f"--wait-for-ports lists the published {ports_in_words(mistaken)}, "
-        f"but needs the target {ports_in_words(set(mistaken.values()))}; to correct it: {_command(task, corrected)}"
-    )
+    published, target = ports_in_words(mistaken), ports_in_words(set(mistaken.values()))
+    mistake = f"lists the published {published}, but needs the target {target}"
+    return WAIT_FOR_PORTS + Diagnostic(f" {mistake}; to correct it: ", Reason.EXPLAINED) + _command(task, corrected)
 
 
 def _other_ports(task: Task, missing: set[int], tasks: Iterable[Task]) -> set[int]:
@@ -83,10 +90,10 @@ def _other_ports(task: Task, missing: set[int], tasks: Iterable[Task]) -> set[in
     return {port for port in reported_ports(task.status.container) - usual if port % UDP not in EPHEMERAL_PORTS}
 
 
-def _override(task: Task) -> str:
+def _override(task: Task) -> Wording:
     if task.declares_ports:
         return ""
-    return f"if it need not listen there, {_EFFECT}: {_command(task, _open_targets(task))}"
+    return f"if it need not listen there, {_EFFECT}: " + _command(task, _open_targets(task))
 
 
 def _open_targets(task: Task) -> set[int]:
@@ -100,17 +107,19 @@ def _instead(others: Collection[int], missing: Collection[int]) -> str:
     return f"it listens on {ports_in_words(others)} instead of {ports_in_words(missing)}"
 
 
-def _target_setting(task: Task, targets: set[int]) -> str:
+def _target_setting(task: Task, targets: set[int]) -> Wording:
     if STACK in task.service_annotations.labels:
         return "the target port in the stack's file"
     is_published = any(port.target_port == target % UDP for port in task.endpoint.spec.ports for target in targets)
-    return "the target port of --publish" if is_published else "the port of --route"
+    if is_published:
+        return "the target port of " + setting("--publish", "the published port")
+    return "the port of " + setting("--route", "the route")
 
 
-def _command(task: Task, ports: Collection[int]) -> str:
+def _command(task: Task, ports: Collection[int]) -> Wording:
     service, value = task.service_annotations, ports_text(ports)
     if STACK in service.labels:
         # The next deploy would undo a `service update`.
         line = f'"{value}"' if "," in value else value
         return f"deploy the stack with x-flota: {{wait_for_ports: {line}}}"
-    return f"{SETS_PORTS} {shell_words(value, service.name)}"
+    return flag(_FLAG, f"flota service update {_FLAG} {shell_words(value, service.name)}")

@@ -2,8 +2,10 @@
 
 from collections.abc import Iterable
 
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.networks.listening_ports import exposed_ports, ports_in_words, reported_ports, retargeted
 from flota.specs.networks.target_ports import target_ports_of
+from flota.specs.rollout.port_hints import WAIT_FOR_PORTS
 from flota.specs.services.service_tasks import is_another, place_of
 from flota.specs.sort_keys import slot_order
 from flota.specs.syntax.wait_for_ports import declared_ports, ports_text
@@ -30,7 +32,7 @@ def keep_choice(target: ServiceSpec, current: ServiceSpec) -> None:
         target.wait_for_ports = ports_text(for_version(ports, targets_of(current), targets_of(target)))
 
 
-def keep_choice_after_failure(target: ServiceSpec, failed: ServiceSpec, replicas: Iterable[Task]) -> str:
+def keep_choice_after_failure(target: ServiceSpec, failed: ServiceSpec, replicas: Iterable[Task]) -> Wording:
     """Like `keep_choice`, but drop the listed ports that `target` neither lists nor has listened on.
 
     Returns a remark that names them, or "". A setting that the user has changed by itself during the update is already
@@ -44,7 +46,9 @@ def keep_choice_after_failure(target: ServiceSpec, failed: ServiceSpec, replicas
         return ""
     if kept := ports - dropped:
         target.wait_for_ports = ports_text(own | kept)
-    return f"dropped {ports_in_words(dropped)} from --wait-for-ports, as the restored version did not listen there"
+    return (
+        f"dropped {ports_in_words(dropped)} from " + WAIT_FOR_PORTS + ", as the restored version did not listen there"
+    )
 
 
 def _ports_of_version(spec: ServiceSpec, replicas: Iterable[Task]) -> set[int]:

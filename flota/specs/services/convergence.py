@@ -4,8 +4,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
+from flota.specs.findings import Finding
 from flota.specs.incremental import Steps, at_once, select
-from flota.specs.messages.diagnostics import Diagnostic
+from flota.specs.messages.diagnostics import Diagnostic, Wording, quoting, read_field, read_list
 from flota.specs.messages.wording import readable
 from flota.specs.rollout import status, updates
 from flota.specs.rollout.lifecycle import awaits_ports, is_unschedulable
@@ -258,9 +259,19 @@ class Convergence:
 
     def hint(self) -> str:
         """Return the remark on a task's ports that the rollout's message has, if any."""
+        return str(self._hint())
+
+    def _hint(self) -> Wording:
         waiting = (slot for slot in self._survey.slots if awaits_ports(slot.task) or has_closed_ports(slot.task))
         hints = (port_hint(slot.task, slot.history) for slot in waiting)
-        return next((hint for hint in hints if hint and hint in self.rollout.message), "")
+        return next((hint for hint in hints if hint and str(hint) in self.rollout.message), "")
+
+    def with_steps(self, text: str) -> Diagnostic:
+        """Return the record of a text that may quote the rollout's message, with or without the way back."""
+        message = read_field(self.rollout, "message")
+        shorter = message.edited(lambda part: part.replace(way_back(self.service), ""))
+        # The message has no record if it quotes output, or comes from a leader of 0.11.0.
+        return quoting(text, message, shorter, self._hint())
 
     def _count(self, progress: Progress) -> str:
         state = "ready" if self.goal is Goal.STABLE else self.goal.value
@@ -279,10 +290,10 @@ class Convergence:
 
     def warnings(self) -> list[str]:
         """Return warnings about what a successful wait has skipped, and about programs that misbehaved."""
-        texts = [*self.rollout.skipped, *about_killed(self._killed, self.nodes)]
+        texts: list[Wording] = [*read_list(self.rollout, "skipped"), *about_killed(self._killed, self.nodes)]
         if self.goal is Goal.STABLE and self.rollout.phase == Rollout.PHASE_SUCCEEDED:
             texts += about_closed_ports(self.service, self._survey.slots, self.nodes)
-        return [f"service {self.service.spec.annotations.name}: {text}" for text in texts]
+        return [Finding(f"service {self.service.spec.annotations.name}: " + text) for text in texts]
 
     def placement_advice(self) -> list[str]:
         """Return a hint if a task finds no node: what it asks for, and the command that explains each node."""

@@ -6,6 +6,8 @@ Decides whether a task is outdated, and which slots have a terminated task that 
 from collections.abc import Collection
 
 from flota.specs.constraints import placement_selects
+from flota.specs.messages.diagnostics import Diagnostic, quoting
+from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.specs.rollout.lifecycle import is_desired_to_run
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_replica
@@ -208,6 +210,11 @@ def reason(task: Task) -> str:
     if not text and status.container.exit_code:
         text = f"exit code {status.container.exit_code}"
     return " ".join(text.split()) or "no reason given"
+
+
+def quoting_task(text: str, task: Task) -> Diagnostic:
+    """Return the record of a text that may quote the task's error."""
+    return quoting(text, diagnostic_of_status(task.status))
 
 
 def undoes_scaling(before: Service, after: Service) -> bool:

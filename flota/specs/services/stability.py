@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from flota.specs.incremental import Steps, at_once
-from flota.specs.messages.diagnostics import Diagnostic, Wording
+from flota.specs.messages.diagnostics import Diagnostic, Wording, joined, read_field
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.specs.rollout import status
@@ -40,8 +40,9 @@ def failure_of(convergence: Convergence, progress: Progress) -> Stuck:
     """Build the error for a service that has failed to converge."""
     name, task = convergence.service.spec.annotations.name, convergence.tasks.get(progress.failed_task_id)
     cause = diagnostic_of_status(task.status) if task is not None else Diagnostic()
-    text = f"service {name} does not converge: {progress.failure}"
-    reason = Diagnostic(text, cause.code or Reason.NOT_CONVERGING, {**cause.names, "name": name})
+    code = cause.code or read_field(convergence.rollout, "message").code or Reason.NOT_CONVERGING
+    reason = Diagnostic(f"service {name} does not converge: ", code, {**cause.names, "name": name})
+    reason += convergence.with_steps(progress.failure)
     return Stuck(reason, progress.failed_task_id, convergence.advice())
 
 
@@ -122,10 +123,14 @@ class Stability:
 
     def timed_out(self, ids: Sequence[str]) -> Stuck:
         """Build the error for a wait that has timed out because of these services."""
-        reasons = "; ".join(f"service {self._name(id)}: {self._services[id].standing(self.progress[id])}" for id in ids)
+        reasons = joined(map(self._standing, ids))
         since = format_duration(round((self._stall_timeout or 0.0) * NANO))
         advice = [line for id in ids for line in self._services[id].placement_advice()]
-        return Stuck(f"timed out after {since} without progress: {reasons}", advice=advice)
+        return Stuck(f"timed out after {since} without progress: " + reasons, advice=advice)
+
+    def _standing(self, id: str) -> Diagnostic:
+        convergence = self._services[id]
+        return convergence.with_steps(f"service {self._name(id)}: {convergence.standing(self.progress[id])}")
 
     def to_confirm(self) -> list[str]:
         """The tasks that their nodes have to confirm as running before the wait reports success."""

@@ -4,10 +4,11 @@ import signal
 from collections.abc import Iterable, Iterator, Sequence
 
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.messages.status_phrases import causes_of
 from flota.specs.rollout import status
 from flota.specs.rollout.lifecycle import Phase, classify, lacks_listed_port
-from flota.specs.rollout.port_hints import port_hint
+from flota.specs.rollout.port_hints import WAIT_FOR_PORTS, port_hint
 from flota.specs.rollout.slots import Nodes, Slot, name_of
 from flota.specs.routing.route_order import backend_port
 from flota.specs.syntax.units import NANO, format_size
@@ -38,16 +39,17 @@ def about_killed(killed: Sequence[Task], nodes: Nodes) -> Iterator[str]:
         )
 
 
-def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) -> Iterator[str]:
+def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) -> Iterator[Wording]:
     """Yield one warning if running tasks do not listen on a listed port, or on a published or routed TCP port."""
     spec, slots = service.spec, list(slots)
     if unready := [slot.task for slot in slots if lacks_listed_port(slot.task)]:
-        setting = f"--wait-for-ports {spec.wait_for_ports}"
         first = _first(unready)
         hint = port_hint(first, (task for slot in slots for task in slot.history))
         yield (
-            f"{_named(unready, nodes)}: runs, but does not listen on all the ports of {setting}; "
-            f"it gets traffic only while no other task listens on them{hint}"
+            f"{_named(unready, nodes)}: runs, but does not listen on all the ports of "
+            + WAIT_FOR_PORTS
+            + f" {spec.wait_for_ports}; it gets traffic only while no other task listens on them"
+            + hint
         )
         return
     ports = {backend_port(route) for route in spec.routes if not route.maintenance} - {0}

@@ -9,7 +9,7 @@ from enum import Enum
 
 from flota.specs.findings import Finding
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import Diagnostic, offer
+from flota.specs.messages.diagnostics import Diagnostic, offer, quoting, read_field
 from flota.v1.following_pb2 import FollowStatus
 from flota.v1.stack_pb2 import Release
 
@@ -157,3 +157,8 @@ def summary(release: Release) -> str:
     if release.state == Release.STATE_ROLLED_BACK and any(member.restored for member in release.members):
         rollback = "the release was rolled back"
     return "; ".join(filter(None, [release.reason, rollback, mix_of(release)]))
+
+
+def with_steps(release: Release, text: str) -> Diagnostic:
+    """Return the record of a text that may quote why the release or its rollback has failed."""
+    return quoting(text, read_field(release, "reason"), read_field(release, "rollback_failure"))

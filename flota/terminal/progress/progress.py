@@ -18,7 +18,7 @@ from flota.client.session import Session
 from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.wording import brief, readable
-from flota.specs.rollout.port_hints import SETS_PORTS
+from flota.specs.rollout.port_hints import port_commands
 from flota.specs.services.convergence import Progress, TaskLine
 from flota.terminal.interrupts import continue_in_background
 from flota.terminal.output.repeats import echo_new, remember_remark, without_remarks
@@ -210,6 +210,7 @@ async def wait_for(
         raise
     except NotConverged as failure:
         # A hint that no progress line has shown is the one way on, so only the way back follows it.
-        if SETS_PORTS in without_remarks(str(failure.diagnostic), err=True):
+        unshown = without_remarks(str(failure.diagnostic), err=True)
+        if any(command in unshown for command in port_commands(failure.diagnostic)):
             raise NotConverged([failure.diagnostic, *failure.details[-1:]], log=failure.log) from None
         raise

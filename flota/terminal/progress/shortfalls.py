@@ -67,7 +67,7 @@ async def shortfalls(
                 is_open |= now < ready_since.setdefault(id, now) + min(monitor_time(service), _MAX_MONITOR_TIME)
                 if warns_of_ports:
                     awaited = filter(is_awaited, survey(service, tasks[id], view.nodes).slots)
-                    warnings.extend(about_closed_ports(service, awaited, view.nodes))
+                    warnings.extend(map(str, about_closed_ports(service, awaited, view.nodes)))
         return not is_open
 
     selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]

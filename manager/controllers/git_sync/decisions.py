@@ -8,6 +8,7 @@ from enum import Enum, auto
 from flota.base.backoff import doubled
 from flota.manager.clocks.clock import timestamp
 from flota.specs.images.image_references import ImageReference
+from flota.specs.messages.diagnostics import Wording, quoting, read_field, write_field
 from flota.specs.services.hooks import has_release_task
 from flota.specs.stacks.stack_releases import is_active, yields_to_commit
 from flota.stacks.plan import DeployPlan
@@ -59,10 +60,14 @@ def reported(status: FollowStatus, run: StackRun) -> FollowStatus:
     changed = copy.deepcopy(status)
     is_shown = run.release.state in (Release.STATE_HELD, Release.STATE_ROLLING_BACK)
     changed.run.state = run.release.state if is_shown else Release.STATE_UNSPECIFIED
-    changed.run.reason = run.release.reason[:_MAX_TEXT] if is_shown else ""
+    write_field(changed.run, "reason", _shortened(read_field(run.release, "reason")) if is_shown else "")
     changed.run.refuses_promotion = run.release.refuses_promotion
     changed.run.has_failed_job = run.release.has_failed_job
     return changed
+
+
+def _shortened(text: Wording) -> Wording:
+    return quoting(str(text)[:_MAX_TEXT], text)
 
 
 def pause(spec: FollowSpec, errors: int) -> float:
@@ -98,18 +103,19 @@ def may_rebuild(status: FollowStatus, head: str) -> bool:
     return head == status.failed_commit and is_whole and not (status.run.id or status.outdated or status.applies_all)
 
 
-def failed(status: FollowStatus, commit: str, why: str, build_output: Iterable[str] = ()) -> FollowStatus:
+def failed(status: FollowStatus, commit: str, why: Wording, build_output: Iterable[str] = ()) -> FollowStatus:
     """Return the status after a commit has failed. The commit is not retried."""
     changed = copy.deepcopy(status)
     changed.ClearField("run")
-    changed.failed_commit, changed.failure, changed.error = commit, why[:_MAX_TEXT], ""
+    changed.failed_commit, changed.error = commit, ""
+    write_field(changed, "failure", _shortened(why))
     changed.build_output[:] = build_output
     # The failure that named these services is gone, so the state must list them itself.
     changed.ClearField("not_rolled_back")
     return changed
 
 
-def refused(status: FollowStatus, commit: str, why: str, build_output: Iterable[str] = ()) -> FollowStatus:
+def refused(status: FollowStatus, commit: str, why: Wording, build_output: Iterable[str] = ()) -> FollowStatus:
     """The status after a commit has failed before any service was changed. An earlier commit's run continues."""
     changed = failed(status, commit, why, build_output)
     changed.content, changed.applies_all = "", False
@@ -126,7 +132,8 @@ def completed(status: FollowStatus, revision: int) -> FollowStatus:
     changed.commit, changed.revision = status.run.commit, revision
     changed.error = changed.drift_checked = ""
     if not status.run.rebuilds:
-        changed.failed_commit = changed.failure = ""
+        changed.failed_commit = ""
+        write_field(changed, "failure", "")
         changed.ClearField("build_output")
     changed.built.update(status.run.built)
     changed.kept[:] = status.run.kept
@@ -140,7 +147,7 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: fl
     if own.rebuilds and (run is None or run.failure):
         changed.drift_checked = ""
         if run is not None:
-            changed.failure = f"{status.failure}; deploying a rebuilt image failed: {run.failure}"[:_MAX_TEXT]
+            _add_failure(changed, f"{status.failure}; deploying a rebuilt image failed: {run.failure}", run)
     elif run is None:
         # The leader failed between deciding on the deploy and submitting the run, so read the commit again.
         changed.asked, changed.content = status.asked + 1, ""
@@ -148,9 +155,9 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: fl
     elif own.goes_back:
         changed.drift_checked = ""
         if run.failure:
-            changed.failure = f"{status.failure}; going back failed: {run.failure}".lstrip("; ")[:_MAX_TEXT]
+            _add_failure(changed, f"{status.failure}; going back failed: {run.failure}".lstrip("; "), run)
     elif run.failure:
-        changed = failed(status, own.commit, run.failure)
+        changed = failed(status, own.commit, read_field(run, "failure"))
         changed.mixed[:], changed.drift_checked = [], ""
         changed.not_rolled_back[:] = [member.name for member in run.release.members if member.left]
     else:
@@ -161,6 +168,11 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, now: fl
     elif status.HasField("failed_at"):
         changed.failed_at.CopyFrom(status.failed_at)
     return changed
+
+
+def _add_failure(status: FollowStatus, text: str, run: StackRun) -> None:
+    """Replace the status's failure with a text that quotes it and the run's."""
+    write_field(status, "failure", quoting(text[:_MAX_TEXT], read_field(status, "failure"), read_field(run, "failure")))
 
 
 def _left_rolled_back(status: FollowStatus, run: StackRun) -> list[str]:

@@ -266,7 +266,9 @@ class Submission:
         tx = await self.op.trial()
         if (refusal := await first_refusal(tx, self.op, self.name, changes)) is not None:
             self._check_unchanged(await self.op.trial(), state)
-            raise type(refusal.error)(f"{refusal.kind} {refusal.name}: {refusal.reason}; {self._nothing_changed}")
+            raise type(refusal.error)(
+                f"{refusal.kind} {refusal.name}: " + refusal.reason + f"; {self._nothing_changed}"
+            )
         return tx
 
     async def _accept(

@@ -9,6 +9,8 @@ from flota.manager.operations.images.signatures import Unproven
 from flota.manager.operations.services.update_controls import move_barrier
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.specs.findings import Finding
+from flota.specs.messages.diagnostics import diagnostic_of, quoting
 from flota.specs.rollout.updates import update_mark
 from flota.stacks import changes
 from flota.v1.objects_pb2 import Task
@@ -53,19 +55,23 @@ def apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) ->
         except FlotaError as error:
             run.events.add(kind=StackEvent.KIND_NOT_REMOVED, text=f"{what}: {error}")
         return
+
+    def warn(text: str) -> None:
+        run.events.append(changes.log_entry(f"{what}: " + Finding.of(text).whole, StackEvent.KIND_WARNING))
+
     before = tx.services.get(change.object_id)
     try:
         service = write(
             tx,
             op,
             change,
-            lambda text: run.events.add(kind=StackEvent.KIND_WARNING, text=f"{what}: {text}"),
+            warn,
             [one.name for one in run.deployed] if change.service.task.container.mounts else (),
         )
     except Unproven as error:
         raise FailedPrecondition(f"{what}: {error}, which was not required when the deploy began") from None
     except FlotaError as error:
-        raise type(error)(f"{what}: {error}") from None
+        raise type(error)(quoting(f"{what}: {error}", diagnostic_of(error))) from None
     if before is not None and (running := interrupted_by(tx, before, service)):
         raise Interrupts(change, running[0])
     changed = service is None or service != before

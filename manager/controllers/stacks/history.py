@@ -11,6 +11,7 @@ from flota.manager.access.permissions import check_stack, is_admin, needs_role
 from flota.manager.homes.placement.stack_volumes import is_record_needed
 from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
+from flota.specs.messages.diagnostics import Wording, quoting, read_field, write_field
 from flota.specs.services.task_templates import template_limits
 from flota.specs.stacks.stack_records import RECORD
 from flota.stacks.records import KEPT, SUPERSEDED, as_config, next_revision, short_outcome, summary_of
@@ -64,7 +65,7 @@ def record(tx: Transaction, run: StackRun, revision: StoredRevision, new_id: str
         drop_oldest(tx, run.stack)
 
 
-def set_outcome(tx: Transaction, run: StackRun, outcome: str) -> None:
+def set_outcome(tx: Transaction, run: StackRun, outcome: Wording) -> None:
     """Set the outcome of the run's revision, if the run has one."""
     stored = tx.stack_revisions.get(run.revision_id)
     if stored is None:
@@ -72,10 +73,10 @@ def set_outcome(tx: Transaction, run: StackRun, outcome: str) -> None:
     later = [each.number for each in tx.stack_revisions.by("stack", run.stack) if each.number > stored.number]
     if later:
         # The services now run a later revision, so their state does not reflect this one.
-        outcome = stored.outcome or f"{SUPERSEDED} revision {min(later)}"
-    if stored.outcome != short_outcome(outcome):
+        outcome = read_field(stored, "outcome") if stored.outcome else f"{SUPERSEDED} revision {min(later)}"
+    if stored.outcome != (short := short_outcome(str(outcome))):
         revision = copy.deepcopy(stored)
-        revision.outcome = short_outcome(outcome)
+        write_field(revision, "outcome", quoting(short, outcome))
         tx.update(revision)
 
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from flota.manager.clocks.clock import Clock
 from flota.manager.store import Store, Transaction
+from flota.specs.messages.diagnostics import Wording, write_field
 from flota.specs.stacks.stack_releases import Event, next_state
 from flota.v1.stack_pb2 import StackRun
 
@@ -71,7 +72,8 @@ def drop_changes(tx: Transaction, run: StackRun) -> None:
     run.position, run.waiting = 0, False
 
 
-def finish(tx: Transaction, run: StackRun, failure: str = "") -> None:
+def finish(tx: Transaction, run: StackRun, failure: Wording = "") -> None:
     """Mark the run as finished and release its lock. Mutates `run`."""
     drop_changes(tx, run)
-    run.exclusive, run.finished, run.failure = False, True, failure
+    run.exclusive, run.finished = False, True
+    write_field(run, "failure", failure)

@@ -28,6 +28,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, No
 from flota.specs.access.ownership import FINGERPRINT, GENERATED
 from flota.specs.errors import BadValue
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Diagnostic, diagnostic_of, quoting
 from flota.specs.messages.error_reasons import refused_change
 from flota.specs.rollout.slots import has_failed_for_good
 from flota.specs.services.service_tasks import is_scheduled
@@ -80,8 +81,8 @@ class Refusal:
     error: FlotaError
 
     @property
-    def reason(self) -> str:
-        return with_hint(self.kind, str(self.error), self.error.reason)
+    def reason(self) -> Diagnostic:
+        return quoting(with_hint(self.kind, str(self.error), self.error.reason), diagnostic_of(self.error))
 
 
 def state_of[M: (Service, Network, Secret, Config)](tables: Store | Transaction, name: str) -> StackState:

@@ -16,7 +16,7 @@ from flota.manager.operations.updates import update_status
 from flota.manager.store import ReadTables, Store, Transaction, tasks_of
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import Diagnostic, Wording, as_lines, offer
+from flota.specs.messages.diagnostics import Diagnostic, Wording, as_lines, offer, read_field, write_field
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.service_tasks import given_up, is_job
 from flota.specs.services.stability import Stuck
@@ -27,9 +27,10 @@ from flota.specs.stacks.stack_releases import (
     state_name,
     summary,
     ways_out_of_hold,
+    with_steps,
 )
 from flota.specs.task_states import ORCHESTRATED
-from flota.stacks.changes import not_deployed
+from flota.stacks.changes import log_entry, not_deployed
 from flota.stacks.records import CONVERGED, SUPERSEDED
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
@@ -70,7 +71,8 @@ def shown_to_client(tables: Store | Transaction, run: StackRun) -> StackRun:
     if run.detach and run.waiting and change is not None and change.action != StackChange.ACTION_WAIT_FOR_TASKS:
         text = "The release continues in the background: flota stack ls shows its state"
         shown.events[-1].CopyFrom(StackEvent(text=text, counts_as="service changed" if run.pending_services else ""))
-        shown.finished, shown.waiting, shown.failure = True, False, ""
+        shown.finished, shown.waiting = True, False
+        write_field(shown, "failure", "")
     return shown
 
 
@@ -103,11 +105,12 @@ def observe(tx: Transaction, run: StackRun, seen: Observation) -> None:
     if was_held:
         _end_hold(tx, run)
     if seen.event is Event.HOLD:
-        run.release.reason = seen.reason
+        write_field(run.release, "reason", seen.reason)
         _hold(tx, run, ends_wait=seen.ends_wait, way_on=seen.way_on)
         if seen.service_id:
             # A crash loop ends the client's wait, but not the release.
-            run.failure, run.failed_task_id = seen.reason, seen.task_id
+            write_field(run, "failure", seen.reason)
+            run.failed_task_id = seen.task_id
             _advise(
                 run, f"The deploy continues while the restart policy allows: flota stack ps {shell_words(run.stack)}"
             )
@@ -124,13 +127,14 @@ def _hold(tx: Transaction, run: StackRun, *, ends_wait: bool, way_on: Wording = 
     run.exclusive = False
     run.release.refuses_promotion = not _can_promote(tx, run)
     run.release.has_failed_job = _has_failed_job(tx, run)
+    reason = read_field(run.release, "reason")
     if ends_wait:
         can_go_back = rollback.is_possible(tx, run)
         ways = ways_out_of_hold(run.stack, run.release, is_followed=run.unattended, can_go_back=can_go_back)
         usual_way_on, way_back = as_lines(ways)
-        run.failure = run.release.reason
+        write_field(run, "failure", reason)
         _advise(run, "The release is held. " + (way_on or usual_way_on), way_back)
-    history.set_outcome(tx, run, run.release.reason if run.release.has_failed else f"held: {run.release.reason}")
+    history.set_outcome(tx, run, reason if run.release.has_failed else "held: " + reason)
 
 
 def _has_failed_job(tables: ReadTables, run: StackRun) -> bool:
@@ -140,7 +144,9 @@ def _has_failed_job(tables: ReadTables, run: StackRun) -> bool:
 
 
 def _end_hold(tx: Transaction, run: StackRun) -> None:
-    run.failure = run.failed_task_id = run.release.reason = run.release.failed_service_id = ""
+    write_field(run, "failure", "")
+    write_field(run.release, "reason", "")
+    run.failed_task_id = run.release.failed_service_id = ""
     run.release.has_failed = run.release.awaits_promotion = run.release.refuses_promotion = False
     run.release.has_failed_job = False
     _advise(run)
@@ -155,11 +161,12 @@ def complete(tx: Transaction, run: StackRun) -> None:
     history.set_outcome(tx, run, CONVERGED)
 
 
-def fail(tx: Transaction, run: StackRun, reason: str, error: Exception, batch_id: str) -> None:
+def fail(tx: Transaction, run: StackRun, reason: Wording, error: Exception, batch_id: str) -> None:
     """Handle a failure: hold the release, begin its rollback in the new batch `batch_id`, or end the run."""
     release = run.release
     if release.state == Release.STATE_ROLLING_BACK:
-        release.rollback_failure = release.rollback_failure or reason
+        if not release.rollback_failure:
+            write_field(release, "rollback_failure", reason)
         for member in rollback.undecided(release):
             member.left = "the rollback has failed"
         end_rollback(tx, run)
@@ -173,7 +180,7 @@ def fail(tx: Transaction, run: StackRun, reason: str, error: Exception, batch_id
             history.set_outcome(tx, run, reason)
         lock.finish(tx, run, reason)
         return
-    release.reason = reason
+    write_field(release, "reason", reason)
     failure = error if isinstance(error, Failure) else None
     if failure is not None and (service := tx.services.get(failure.service_id)) is not None:
         release.failed_service_id, release.failed_update_mark = service.id, update_mark(service)
@@ -201,10 +208,12 @@ def _begin_rollback(tx: Transaction, run: StackRun, batch_id: str) -> None:
     lock.drop_changes(tx, run)
     tx.create(StackBatch(id=batch_id, run_id=run.id, changes=[StackChange(action=StackChange.ACTION_ROLL_BACK)]))
     run.batch_ids.append(batch_id)
-    run.failure, run.release.has_failed, run.release.awaits_promotion = "", False, False
+    write_field(run, "failure", "")
+    run.release.has_failed = run.release.awaits_promotion = False
     _advise(run)
-    run.events.add(text=f"Rolling back stack {run.stack}: {run.release.reason}")
-    history.set_outcome(tx, run, run.release.reason)
+    reason = read_field(run.release, "reason")
+    run.events.append(log_entry(f"Rolling back stack {run.stack}: " + reason))
+    history.set_outcome(tx, run, reason)
 
 
 def end_rollback(tx: Transaction, run: StackRun) -> None:
@@ -215,8 +224,9 @@ def end_rollback(tx: Transaction, run: StackRun) -> None:
 def _end(tx: Transaction, run: StackRun, event: Event) -> None:
     signal(run, event)
     run.release.failed_detached = run.detach
-    history.set_outcome(tx, run, summary(run.release))
-    lock.finish(tx, run, summary(run.release))
+    outcome = with_steps(run.release, summary(run.release))
+    history.set_outcome(tx, run, outcome)
+    lock.finish(tx, run, outcome)
 
 
 def supersede(tx: Transaction, previous: StackRun, by: StackRun) -> None:
@@ -241,11 +251,11 @@ def promote(tx: Transaction, op: Operation, name: str) -> StackRun:
     """Accept the canaries of a stack's release, and resume its paused updates. Raises FailedPrecondition."""
     run = _decided_run(tx, op, "PromoteStack", name, Event.PROMOTE)
     if not _can_promote(tx, run):
-        refusal = f"the release of stack {name} cannot be promoted: {run.release.reason}"
+        refusal = f"the release of stack {name} cannot be promoted: " + read_field(run.release, "reason")
         if not rollback.is_possible(tx, run):
-            raise FailedPrecondition(f"{refusal}; remove the cause, or correct the stack's file")
+            raise FailedPrecondition(refusal + "; remove the cause, or correct the stack's file")
         raise FailedPrecondition(
-            f"{refusal}; remove the cause, or " + offer(f"flota stack abort {shell_words(name)}", "run: {}")
+            refusal + "; remove the cause, or " + offer(f"flota stack abort {shell_words(name)}", "run: {}")
         )
     for service in _awaiting_promotion(tx, run):
         if service.gate.stage == Gate.STAGE_CANARY:
@@ -283,7 +293,8 @@ def abort(tx: Transaction, op: Operation, name: str) -> StackRun:
     run.owner.CopyFrom(owner_of(caller))
     run.address, run.failed_task_id = caller.address, ""
     run.release.is_aborted = True
-    run.release.reason = "; ".join(filter(None, [f"aborted by {caller.user or 'root'}", run.release.reason]))
+    reason = "; ".join(filter(None, [f"aborted by {caller.user or 'root'}", run.release.reason]))
+    write_field(run.release, "reason", with_steps(run.release, reason))
     if rollback.is_possible(tx, run):
         _begin_rollback(tx, run, op.new_id())
     else:

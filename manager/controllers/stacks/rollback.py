@@ -11,11 +11,13 @@ from flota.manager.operations.services import services
 from flota.manager.operations.updates import gate_status
 from flota.manager.store import Transaction, tasks_of
 from flota.rpc.errors import FlotaError
+from flota.specs.messages.diagnostics import Wording, diagnostic_of, joined, quoting, write_field
 from flota.specs.rollout import updates
 from flota.specs.rollout.port_setting import keep_choice, keep_choice_after_failure
 from flota.specs.stacks.stack_releases import has_way_back
 from flota.specs.task_states import REPLICAS
 from flota.specs.volumes.writers import written_storage
+from flota.stacks.changes import log_entry
 from flota.stacks.difference import differing_fields, merged
 from flota.stacks.one_shots import run_once
 from flota.stacks.plan import RUNS_AGAIN
@@ -47,7 +49,7 @@ def roll_back(tx: Transaction, op: Operation, run: StackRun, member: Release.Mem
     try:
         with op.unrecorded_on_error():
             if not member.version:
-                text = _recreate(tx, op, run, member)
+                text: Wording = _recreate(tx, op, run, member)
             elif service is None:
                 text = ""
             elif not member.before:
@@ -58,18 +60,19 @@ def roll_back(tx: Transaction, op: Operation, run: StackRun, member: Release.Mem
         raise
     except (_Left, FlotaError) as reason:
         member.left = str(reason)
-        if isinstance(reason, FlotaError):
-            run.release.rollback_failure = run.release.rollback_failure or f"service {member.name}: {reason}"
-        run.events.add(text=f"Not rolling back service {member.name}: {reason}")
+        why = quoting(f"service {member.name}: {reason}", diagnostic_of(reason))
+        if isinstance(reason, FlotaError) and not run.release.rollback_failure:
+            write_field(run.release, "rollback_failure", why)
+        run.events.append(log_entry("Not rolling back " + why))
         return
     member.restored = True
     if (restored := tx.services.get(member.id)) is not None:
         member.version = restored.spec_version.index
     if text:
-        run.events.add(text=text)
+        run.events.append(log_entry(text))
 
 
-def _restore(tx: Transaction, op: Operation, release: Release, member: Release.Member, service: Service) -> str:
+def _restore(tx: Transaction, op: Operation, release: Release, member: Release.Member, service: Service) -> Wording:
     before, written = (members.spec_at(tx, service, version) for version in (member.before, member.version))
     if before is None:
         raise _Left("its earlier spec is no longer kept")
@@ -84,7 +87,7 @@ def _restore(tx: Transaction, op: Operation, release: Release, member: Release.M
     dropped = drop_later_changes(tx, target, before, service)
     # A user may abort a held release after its single replica has served for days.
     kept = keep_one_replica(tx, service, target) if release.is_aborted else []
-    remark = ""
+    remark: Wording = ""
     if is_reverted or _has_own_port_choice(member, service, before, written):
         keep_choice(target, service.spec)
     else:
@@ -106,7 +109,7 @@ def _restore(tx: Transaction, op: Operation, release: Release, member: Release.M
         )
     restored = rotations.reactivate(tx, service.spec, target)
     text = ", with ".join(filter(None, (f"Rolling back service {member.name}", ", ".join(restored))))
-    return "; ".join(filter(None, (text, remark, dropped, *kept)))
+    return joined(filter(None, (text, remark, dropped, *kept)))
 
 
 def _has_own_port_choice(

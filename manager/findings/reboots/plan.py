@@ -25,6 +25,7 @@ from flota.manager.store import ReadTables, Store
 from flota.manager.volumes.handover.groups import Group, groups_on
 from flota.manager.volumes.moves import targets
 from flota.manager.volumes.moves.decide import cause_of
+from flota.specs.messages.diagnostics import Wording, setting, write_field
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.service_tasks import is_job
 from flota.specs.task_states import is_one_off, is_replica, is_wanted
@@ -48,7 +49,7 @@ async def plan_reboot(store: Store, clock: Clock, node: Node, facts: Facts, *, u
     held.reboot.phase, held.reboot.boot_id = NodeReboot.PHASE_MOVING, node.description.boot_id
     plan.tasks.extend(await _Forecast(store, clock, held, is_drain=False).tasks())
     plan.waits.extend(f"{task.name} finds {task.reason}" for task in plan.tasks if task.outcome == _NO_ROOM)
-    plan.refusal = plan.refusal or next(_harm(plan, node, store, unattended), "")
+    write_field(plan, "refusal", plan.refusal or next(_harm(plan, node, store, unattended), ""))
     return plan
 
 
@@ -60,7 +61,7 @@ async def plan_drain(store: Store, clock: Clock, node: Node, facts: Facts) -> Ma
     return MaintenancePlan(quorum=quorum, tasks=await _Forecast(store, clock, drained, is_drain=True).tasks())
 
 
-def _harm(plan: MaintenancePlan, node: Node, tables: ReadTables, unattended: bool) -> Iterator[str]:
+def _harm(plan: MaintenancePlan, node: Node, tables: ReadTables, unattended: bool) -> Iterator[Wording]:
     """Yield the reasons why tasks that stay on the node forbid the reboot."""
     for task in plan.tasks:
         service = tables.services.get(task.service_id)
@@ -70,7 +71,8 @@ def _harm(plan: MaintenancePlan, node: Node, tables: ReadTables, unattended: boo
             if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_PAUSE:
                 yield f"it is paused, so {task.name} would not start again: make it active first"
         elif unattended and not service.spec.allow_downtime and not _is_dispensable(task, service, node, tables):
-            yield f"{task.name} would be down, and its service does not have --allow-downtime"
+            allowance = setting("--allow-downtime", "x-flota.allow_downtime")
+            yield f"{task.name} would be down, and its service does not have " + allowance
 
 
 def _is_dispensable(task: PlannedTask, service: Service, node: Node, tables: ReadTables) -> bool:
@@ -159,7 +161,9 @@ class _Forecast:
             service, task = moving[successors[new_id].replaces]
             planned[task.id].MergeFrom(_moves(service, node_name(info.node)))
         for new_id, why in outcome.unplaced:
-            planned[successors[new_id].replaces].MergeFrom(PlannedTask(outcome=_NO_ROOM, reason=why))
+            unplaced = planned[successors[new_id].replaces]
+            unplaced.outcome = _NO_ROOM
+            write_field(unplaced, "reason", outcome.with_steps(new_id, why or unplaced.reason))
 
     def _move_volumes(self, group: Group, snapshot: NodeSnapshot) -> PlannedTask:
         """Choose a target node as volumes/moves/loop.py does, but without asking the nodes for their free space."""

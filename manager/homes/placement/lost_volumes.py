@@ -7,7 +7,7 @@ from typing import NamedTuple
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import Diagnostic, joined, offer
+from flota.specs.messages.diagnostics import Diagnostic, Wording, joined, mention, offer
 from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import BackupSearch, Node, VolumeHome
 
@@ -32,11 +32,15 @@ class Remedy(NamedTuple):
     purpose: str
     command: str = ""
     loss: str = ""
+    # The command in a sentence, if a client has a control for it.
+    control: Diagnostic | None = None
 
     @property
-    def in_status(self) -> str:
+    def in_status(self) -> Wording:
         """The text for a task's status."""
-        return f"{self.purpose} with `{self.command}`{self._caveat}" if self.command else self.purpose
+        if not self.command:
+            return self.purpose
+        return f"{self.purpose} with " + (self.control or offer(self.command, "`{}`")) + self._caveat
 
     @property
     def in_fix(self) -> Diagnostic:
@@ -62,10 +66,10 @@ class Wait:
     remedies: tuple[Remedy, ...] = ()
 
     @property
-    def obstacle(self) -> str:
+    def obstacle(self) -> Wording:
         """The finding and its remedies, as the text for a task's status."""
         steps = [remedy.in_status for remedy in self.remedies]
-        return f"{self.finding}; {', or '.join(steps)}" if steps else self.finding
+        return f"{self.finding}; " + joined(steps, ", or ") if steps else self.finding
 
     @property
     def fix(self) -> Diagnostic:
@@ -147,9 +151,9 @@ def _may_have_copy(node: Node | None, name: str) -> bool:
 
 
 def _promote(name: str, *options: str, source: str = "a copy") -> Remedy:
-    return Remedy(
-        f"go on from {source}", f"flota volume promote {shell_words(*options, name)}", "the writes since its last sync"
-    )
+    command = f"flota volume promote {shell_words(*options, name)}"
+    control = None if options else mention("volume promote", name)
+    return Remedy(f"go on from {source}", command, "the writes since its last sync", control)
 
 
 def _restore(name: str, target: str, *options: str) -> Remedy:

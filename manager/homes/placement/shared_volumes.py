@@ -12,6 +12,7 @@ from flota.manager.homes.placement.users import is_written_alone, mounts_of
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.specs.constraints import names_a_node
+from flota.specs.messages.diagnostics import Wording, setting
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.service_tasks import undoes_scaling
@@ -75,7 +76,7 @@ def _has_one_directory(name: str, service: Service, tables: ReadTables) -> bool:
     return len(_places(name, service, tables)) == 1 and not has_been_spread
 
 
-def refusal(before: Service | None, after: Service, tables: ReadTables) -> str:
+def refusal(before: Service | None, after: Service, tables: ReadTables) -> Wording:
     """Return why the change would split a volume, or "". `tables` contain all changes of the deploy."""
     if before is not None and undoes_scaling(before, after):
         return ""
@@ -97,15 +98,15 @@ def refusal(before: Service | None, after: Service, tables: ReadTables) -> str:
     return ""
 
 
-def _in_words(name: str, holder: str, *, is_apart: bool) -> str:
+def _in_words(name: str, holder: str, *, is_apart: bool) -> Wording:
     share = f"add the constraint node.hostname=={holder or 'NODE'}"
     if is_apart:
         share += ", and remove max_replicas_per_node"
-    per_node = "" if holder else "set max_replicas_per_node: 1 (--replicas-max-per-node 1), or "
+    per_node = "" if holder else "set max_replicas_per_node: 1" + setting(" (--replicas-max-per-node 1)") + ", or "
     return (
         f"its replicas would each write to their own node's volume {name}"
         f"{f', whose data is on {holder}' if holder else ''}: to share one directory, {share}; "
-        f"to give each its own, {per_node}put {{{{.Task.Slot}}}} in the volume's name; "
+        "to give each its own, " + per_node + "put {{.Task.Slot}} in the volume's name; "
         "for a cache, give the mount `volume: {x-on-loss: empty}` (on-loss=empty)"
     )
 

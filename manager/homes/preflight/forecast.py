@@ -7,7 +7,7 @@ from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.specs.findings import EXTERNAL_VOLUME_MISSING, Finding
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import setting
+from flota.specs.messages.diagnostics import mention
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.task_states import is_replica
@@ -106,9 +106,7 @@ def missing_external(spec: ServiceSpec, tables: ReadTables) -> Iterator[str]:
         if is_unknown(name, tables):
             yield Finding(
                 f"no node has the external volume {name}, so it will be created empty",
-                remedy="check its name with "
-                + setting("`flota volume ls`", "the list of volumes")
-                + ", or remove `external: true`",
+                remedy="check its name with " + mention("volume ls") + ", or remove `external: true`",
                 key="volumes",
                 code=EXTERNAL_VOLUME_MISSING,
             )

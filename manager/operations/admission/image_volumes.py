@@ -6,7 +6,7 @@ from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.findings import Finding
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import offer
+from flota.specs.messages.diagnostics import Wording, flag, mention, offer
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
@@ -78,9 +78,10 @@ def _check_still_mounted(holder: Task, spec: ServiceSpec) -> None:
             )
 
 
-def _refusal(spec: ServiceSpec, path: str, change: str) -> FilesAtRisk:
+def _refusal(spec: ServiceSpec, path: str, change: Wording) -> FilesAtRisk:
     name = spec.annotations.name
-    return FilesAtRisk(f"service {name} has files in its image's VOLUME {path}, which {change}: {remedies(path)}")
+    text = f"service {name} has files in its image's VOLUME {path}, which " + change
+    return FilesAtRisk(text + f": {remedies(path)}")
 
 
 def _gains_storage(old: ServiceSpec, new: ServiceSpec, path: str) -> bool:
@@ -144,6 +145,6 @@ def kept_by_rollback(tables: ReadTables, service: Service) -> list[Finding]:
 def check_may_prune(tables: ReadTables, service: Service) -> None:
     """Raise FilesAtRisk if the service's removal would delete files in a VOLUME."""
     for path in paths_with_own_files(tables, service):
-        command = f"flota service rm {shell_words(service.spec.annotations.name)}"
-        change = f"--prune would delete; remove it with `{command}`, or first deploy it with a mount"
+        removal = mention("service rm", service.spec.annotations.name)
+        change = flag("--prune") + " would delete; remove it with " + removal + ", or first deploy it with a mount"
         raise _refusal(service.spec, path, change)

@@ -9,6 +9,7 @@ from flota.manager.operations.admission.change import Change
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.messages.diagnostics import Wording
 from flota.stacks.lost_writers import LostWriters
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import DeployPlan
@@ -109,9 +110,9 @@ class ServiceRefused(FailedPrecondition):
     """A rule that judges several services together refuses one of them."""
 
     @classmethod
-    def of(cls, service: Service, why: str) -> ServiceRefused:
+    def of(cls, service: Service, why: Wording) -> ServiceRefused:
         name = service.spec.annotations.name
-        return cls(f"service {name}: {why}", names={"changed_kind": "service", "changed_name": name})
+        return cls(f"service {name}: " + why, names={"changed_kind": "service", "changed_name": name})
 
 
 class ShownInPlan(FailedPrecondition):

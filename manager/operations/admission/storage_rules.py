@@ -61,7 +61,7 @@ def lost_writers(proposal: Proposal, before: Service | None, after: Service) -> 
         return
     if proposal.lost.is_certain:
         raise ServiceRefused.of(after, why)
-    raise FailedPrecondition(f"{why} ({_ANY_ORDER})", reason=Reason.FORMER_WRITER)
+    raise FailedPrecondition(why + f" ({_ANY_ORDER})", reason=Reason.FORMER_WRITER)
 
 
 @whole

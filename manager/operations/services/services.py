@@ -40,6 +40,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.specs.access.ownership import HOOK_SERVICE
 from flota.specs.defaults import MONITOR_SECONDS, UPDATE_CONFIGS, omits_defaults, with_defaults
 from flota.specs.generated_names import made_up_name
+from flota.specs.messages.diagnostics import read_field, write_field
 from flota.specs.networks.policy import inherit_allow
 from flota.specs.networks.port_conflicts import defers_ports, ingress_ports, is_published_by_docker
 from flota.specs.rollout.followed_images import record_rollback, record_update
@@ -368,7 +369,7 @@ def restore_service(
     if update_status.is_under_way(changed):
         changed.update_status.message = "rolled back with the release of its stack"
         if not is_by_hand:
-            changed.update_status.failure = stored.update_status.failure
+            write_field(changed.update_status, "failure", read_field(stored.update_status, "failure"))
             changed.update_status.failed_task_id = stored.update_status.failed_task_id
         tx.update(changed)
     return changed

@@ -12,6 +12,7 @@ from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
 from flota.specs.access.ownership import STACK
 from flota.specs.findings import Finding, Severity
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import write_field
 from flota.specs.stacks.git_sync import secrets_of
 from flota.stacks.difference import Fields, by_names, differing_fields
 from flota.v1.following_pb2 import (
@@ -183,7 +184,8 @@ def _ask(stack: FollowedStack) -> None:
         # Rebuild the images, since the failure's cause may be an image that was lost with its node.
         stack.status.ClearField("built")
     stack.status.ClearField("build_output")
-    stack.status.failed_commit = stack.status.failure = stack.status.error = ""
+    stack.status.failed_commit = stack.status.error = ""
+    write_field(stack.status, "failure", "")
 
 
 def _stored(tx: Transaction, op: Operation, call: str, name: str) -> FollowedStack:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 from flota.manager.clocks.clock import timestamp
 from flota.manager.operations.updates.decision_log import UPDATE, note
+from flota.specs.messages.diagnostics import Wording, write_field
 from flota.specs.rollout.followed_images import record_rollback
 from flota.specs.rollout.port_setting import keep_choice_after_failure
 from flota.specs.rollout.updates import awaits_user as awaits_user
@@ -81,7 +82,7 @@ def completed(service: Service, now: float, remark: str = "") -> Service:
 def failed(
     service: Service,
     because: str,
-    failure: str,
+    failure: Wording,
     task_id: str,
     now: float,
     *,
@@ -104,7 +105,7 @@ def failed(
         # The previous spec may be from a time when the service was stopped.
         changed.spec.stopped = service.spec.stopped
         if remark := keep_choice_after_failure(changed.spec, service.spec, replicas):
-            failure += f"; the rollback has {remark}"
+            failure += "; the rollback has " + remark
         changed.spec_version.CopyFrom(service.previous_spec_version)
         changed.standing = service.previous_standing
         changed.ClearField("previous_spec")
@@ -113,8 +114,8 @@ def failed(
         record_rollback(changed, service)
     else:
         changed = _in_state(service, _PAUSED[service.update_status.state], f"{_noun(service)} paused {because}", now)
-    changed.update_status.failure, changed.update_status.cause = failure, cause
-    changed.update_status.failed_task_id = task_id
+    write_field(changed.update_status, "failure", failure)
+    changed.update_status.cause, changed.update_status.failed_task_id = cause, task_id
     return changed
 
 
@@ -134,7 +135,8 @@ def resumed(service: Service, now: float) -> Service:
     status.resumed_at.CopyFrom(timestamp(now))
     if not status.paused_by_user:
         status.retried_at.CopyFrom(timestamp(now))
-        status.failure = status.failed_task_id = ""
+        write_field(status, "failure", "")
+        status.failed_task_id = ""
         status.ClearField("cause")
         status.ClearField("prefetch")
         if service.gate.stage:

@@ -4,12 +4,13 @@ from flota.manager.operations.updates import update_status
 from flota.manager.operations.updates.update_status import Cause
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.store import tasks_of
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.task_states import REPLICAS
 from flota.v1.objects_pb2 import Service
 
 
 def fail_update(
-    service: Service, because: str, failure: str, task_id: str, world: World, cause: Cause, *, roll_back: bool
+    service: Service, because: str, failure: Wording, task_id: str, world: World, cause: Cause, *, roll_back: bool
 ) -> Service:
     return update_status.failed(
         service,

@@ -37,6 +37,7 @@ from flota.specs.rollout.monitoring import Result, monitor, ran_for, ran_since
 from flota.specs.rollout.port_hints import port_hint
 from flota.specs.rollout.slots import has_closed_ports, name_of
 from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import quoting_task
 from flota.specs.sort_keys import creation_order
 from flota.specs.task_states import CANARY_SLOTS, is_canary, is_replica, is_terminal, is_wanted
 from flota.v1.objects_pb2 import Service, Task
@@ -58,7 +59,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     canaries = [task for task in tasks if is_canary(task) and task.gate_attempt == gate.attempt]
     if (crashed := _first_failed(service, canaries, usual_run(service, tasks), world)) is not None:
         why = why_failed(crashed, world.node(crashed.node_id))
-        return failed(service, f"{name_of(crashed)} {why}", crashed.id, world)
+        return failed(service, quoting_task(f"{name_of(crashed)} {why}", crashed), crashed.id, world)
     live = [task for task in canaries if is_wanted(task) and _is_of_use(service, task, world)]
     if gate.HasField("counted_since") and (fault := fault_of(gate, config, at_end=False)):
         return failed(service, f"the canary is worse: {fault}", live[0].id if live else "", world)
@@ -154,9 +155,10 @@ def _wait_for_tasks(service: Service, starting: list[Task], world: World, decisi
     if is_paced_by_ports(last) or not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
         return service
     note = "its node has not confirmed that it runs" if is_asked(last) else last.status.error or last.status.message
+    failure = quoting_task(f"{name_of(last)} was not ready within {duration(plan.deadline)}: {note}", last)
     if awaits_ports(last) or has_closed_ports(last):
-        note += port_hint(last, world.tables.tasks.by("service", service.id))
-    return failed(service, f"{name_of(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
+        failure += port_hint(last, world.tables.tasks.by("service", service.id))
+    return failed(service, failure, last.id, world)
 
 
 def _count_requests(service: Service, ready: list[Task], world: World, decision: Decision) -> Service:

@@ -24,10 +24,11 @@ from flota.manager.orchestrator.supervision.restart import why_ended
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration
 from flota.manager.orchestrator.update.verdicts import is_overdue
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_unschedulable, was_assigned
 from flota.specs.rollout.status import COMMAND_WAITS
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
-from flota.specs.services.service_tasks import was_stopped_with_its_service
+from flota.specs.services.service_tasks import quoting_task, was_stopped_with_its_service
 from flota.specs.task_states import RELEASE_SLOT, is_terminal
 from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Service, Task
@@ -50,7 +51,7 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
         return gate_status.at_step(service, 0, "the release command succeeded", world.now)
     if task is not None:
         if fault := fault_of(service, task, world, decision):
-            return fail(service, f"the release command {fault}", task.id, world)
+            return fail(service, quoting_task(f"the release command {fault}", task), task.id, world)
         if is_unschedulable(task):
             return gate_status.telling(service, COMMAND_WAITS, world.now)
         has_waited = service.update_status.message == COMMAND_WAITS and was_assigned(task)
@@ -74,7 +75,7 @@ def is_slot_free(service: Service, world: World) -> bool:
     return all(is_over_for_good(task, world.node(task.node_id)) for task in world.in_slot(service.id, RELEASE_SLOT))
 
 
-def fail(service: Service, failure: str, task_id: str, world: World, cause: Cause = TASK_FAILED) -> Service:
+def fail(service: Service, failure: Wording, task_id: str, world: World, cause: Cause = TASK_FAILED) -> Service:
     """Pause or roll back the update. The failure action `continue` is treated as `pause`."""
     rolls_back = UpdatePlan.of(service).action == UpdateConfig.FAILURE_ACTION_ROLLBACK
     return failed(service, failure, task_id, world, cause, roll_back=rolls_back)

@@ -12,6 +12,7 @@ from flota.manager.orchestrator.model.update_failure import fail_update
 from flota.manager.orchestrator.update.failure_messages import in_words
 from flota.manager.orchestrator.update.progress import Progress
 from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, proof_of
+from flota.specs.messages.diagnostics import Wording
 from flota.specs.rollout import serving
 from flota.specs.rollout.lifecycle import Phase, classify
 from flota.specs.rollout.monitoring import is_crash_looping
@@ -19,7 +20,9 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import RolloutCause, UpdateConfig
 
 
-def fail(progress: Progress, failure: str, task_id: str = "", because: str = "", cause: Cause = TASK_FAILED) -> Service:
+def fail(
+    progress: Progress, failure: Wording, task_id: str = "", because: str = "", cause: Cause = TASK_FAILED
+) -> Service:
     """Return the service with its update paused or rolled back, as its failure action says."""
     service, world = progress.service, progress.world
     because = because or f"at its deadline: {failure}"

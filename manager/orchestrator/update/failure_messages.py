@@ -9,6 +9,7 @@ from flota.manager.orchestrator.supervision.restart import why_ended
 from flota.manager.orchestrator.update.verdicts import Outcome, Verdict, deadline_of
 from flota.manager.reports.availability import is_given_up
 from flota.specs.access.ownership import STACK
+from flota.specs.messages.diagnostics import Wording, setting
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import (
     Phase,
@@ -23,16 +24,14 @@ from flota.specs.rollout.port_hints import listens_elsewhere, port_hint
 from flota.specs.rollout.serving import runs_without_serving
 from flota.specs.rollout.slots import RUN_ONCE, closed_ports_text, name_of
 from flota.specs.rollout.updates import is_rolling_back
-from flota.specs.services.service_tasks import may_end, place_of, reason
+from flota.specs.services.service_tasks import may_end, place_of, quoting_task, reason
 from flota.specs.syntax.units import NANO, format_duration
 from flota.specs.task_states import is_replica, is_terminal, is_wanted, short_name
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig
 
-_STOPS_OLD_TASKS = ", which stops the remaining old tasks"
 
-
-def in_words(service: Service, verdict: Verdict, plan: UpdatePlan, world: World) -> str:
+def in_words(service: Service, verdict: Verdict, plan: UpdatePlan, world: World) -> Wording:
     """Return a human-readable description of a slot's failure."""
     task = verdict.task
     node = world.node(task.node_id)
@@ -43,33 +42,38 @@ def in_words(service: Service, verdict: Verdict, plan: UpdatePlan, world: World)
     if verdict.outcome is Outcome.LOST and (
         is_terminal(task) or node is None or is_node_ready(node) or is_given_up(node)
     ):
-        return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
+        return quoting_task(f"{name} {why_ended(task, node)}, and its restart policy allows no other", task)
     if classify(task) is Phase.PORTS_CLOSED or (verdict.outcome is Outcome.LATE and runs_without_serving(task)):
-        return f"{name} {closed_ports_text(task, tasks)}"
+        return f"{name} " + closed_ports_text(task, tasks)
     if verdict.outcome is Outcome.FAILED:
         if task.status.state == TaskState.TASK_STATE_COMPLETE:
             text = f"{name} exited with status 0 within the monitor time"
             if not may_end(service):
                 # The remaining old tasks would fail the next attempt in the same way.
                 has_more = any(map(is_started_and_wanted, tasks))
-                return f"{text}; {RUN_ONCE}" + f", with --update-monitor 0{_STOPS_OLD_TASKS}" * has_more
-            flag = "--rollback-monitor" if is_rolling_back(service) else "--update-monitor"
-            remedy = f"if it is meant to run once, set {flag} 0{_STOPS_OLD_TASKS}"
-            return f"{text}, in place of a task that kept running; {remedy}"
-        return f"{name} {why_failed(task, node)}"
+                return f"{text}; " + RUN_ONCE + (", with " + _no_monitor("update") if has_more else "")
+            remedy = _no_monitor("rollback" if is_rolling_back(service) else "update")
+            return f"{text}, in place of a task that kept running; if it is meant to run once, set " + remedy
+        return quoting_task(f"{name} {why_failed(task, node)}", task)
     if was_assigned(task) and not is_node_ready(node):
         return f"{name} is on a node that does not answer"
     if is_started_and_healthy(task):
         return f"{name} was not confirmed as running by its node"
     note = task.status.error or task.status.message
     if not was_assigned(task):
-        return f"{name} found no node within {duration(plan.deadline)}: {note}"
+        return quoting_task(f"{name} found no node within {duration(plan.deadline)}: {note}", task)
+    limit = duration(deadline_of(service, task, plan))
+    state = short_name(task.status.state).lower()
+    failure = quoting_task(f"{name} did not start within {limit}: {state}, {note}", task)
     if awaits_ports(task):
         if not listens_elsewhere(task, tasks):
-            note += _way_forward(service, task, plan, tasks)
-        note += port_hint(task, tasks)
-    limit = duration(deadline_of(service, task, plan))
-    return f"{name} did not start within {limit}: {short_name(task.status.state).lower()}, {note}"
+            failure += _way_forward(service, task, plan, tasks)
+        failure += port_hint(task, tasks)
+    return failure
+
+
+def _no_monitor(config: str) -> Wording:
+    return setting(f"--{config}-monitor 0", f"{config}_config.monitor: 0s") + ", which stops the remaining old tasks"
 
 
 def _way_forward(service: Service, task: Task, plan: UpdatePlan, stored: Iterable[Task]) -> str:

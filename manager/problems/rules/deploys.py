@@ -4,7 +4,7 @@ from flota.manager.clocks.clock import seconds
 from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, Subject, View, each_service, whole_swarm
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import Diagnostic, joined, offer
+from flota.specs.messages.diagnostics import Diagnostic, joined, offer, read_field
 from flota.specs.rollout.updates import is_paused, is_rolled_back, is_rolling_back, is_under_way, ways_out
 from flota.specs.stacks import stack_releases
 from flota.specs.stacks.git_sync import short
@@ -84,10 +84,10 @@ def updates(view: View, service: Service) -> Findings:
     if status.failure and _belongs_to_commit(view, service):
         yield UPDATE_FAILED.undecided(service)
     elif status.failure and (outcome := _outcome_of_failure(service)):
-        text = f"the update of service {name} {outcome}: {status.failure}"
+        text = f"the update of service {name} {outcome}"
         episode = f"{status.failed_task_id or status.failure[:100]} {outcome}"
         fix = _ways_out(view, service) if is_paused(service) else offer(f"flota service explain {shell_words(name)}")
-        yield UPDATE_FAILED.problem(service, text, fix, episode=episode)
+        yield UPDATE_FAILED.problem(service, text, fix, reason=read_field(status, "failure"), episode=episode)
     elif is_under_way(service):
         yield UPDATE_FAILED.undecided(service)
     elif is_paused(service):
@@ -144,9 +144,10 @@ def rollbacks(view: View) -> Findings:
     for stack in view.store.stacks:
         subject = Subject("stack", stack.name, stack.id, stack.name)
         if stack.release.state == Release.STATE_ROLLBACK_FAILED:
-            text = f"the rollback of stack {stack.name} has failed: {stack.release.rollback_failure}"
+            text = f"the rollback of stack {stack.name} has failed"
+            reason = read_field(stack.release, "rollback_failure")
             yield ROLLBACK_FAILED.problem(
-                subject, text, f"flota stack ps {shell_words(stack.name)}", episode=stack.run_id
+                subject, text, f"flota stack ps {shell_words(stack.name)}", reason=reason, episode=stack.run_id
             )
         elif stack_releases.is_active(stack.release):
             yield ROLLBACK_FAILED.undecided(subject)
@@ -157,17 +158,21 @@ def followed_stacks(view: View) -> Findings:
     for stack in view.store.followed_stacks:
         status, subject = stack.status, Subject("stack", stack.name, stack.id, stack.name)
         if status.failed_commit:
-            text = f"commit {short(status.failed_commit)} of stack {stack.name} failed: {status.failure}"
+            text = f"commit {short(status.failed_commit)} of stack {stack.name} failed"
             fix = Diagnostic("flota stack ls; push a commit that works")
-            yield COMMIT_FAILED.problem(subject, text, fix, episode=status.failed_commit)
+            yield COMMIT_FAILED.problem(
+                subject, text, fix, reason=read_field(status, "failure"), episode=status.failed_commit
+            )
         elif status.run.id or status.outdated:
             yield COMMIT_FAILED.undecided(subject)
         if status.run.state == Release.STATE_HELD:
-            text = f"the release of stack {stack.name} is held: {status.run.reason}"
+            text = f"the release of stack {stack.name} is held"
             ways = stack_releases.ways_out_of_hold(
                 stack.name, status.run, is_followed=True, can_go_back=can_go_back(view, stack.name)
             )
-            yield RELEASE_HELD.problem(subject, text, joined(ways), episode=status.run.id)
+            yield RELEASE_HELD.problem(
+                subject, text, joined(ways), reason=read_field(status.run, "reason"), episode=status.run.id
+            )
         if status.unset_variables:
             places = ", ".join(f"{name} ({place})" for name, place in sorted(status.unset_variables.items())[:8])
             text = f"stack {stack.name} runs with empty values for variables that are not set: {places}"

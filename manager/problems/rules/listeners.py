@@ -14,9 +14,10 @@ from flota.manager.problems.rules.routes import backends
 from flota.manager.store import tasks_of
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import Wording, offer
+from flota.specs.messages.diagnostics import Wording, offer, setting
 from flota.specs.networks.listening_ports import SHORT_TIMEOUT, reported_ports
 from flota.specs.rollout.lifecycle import Phase, classify, is_paced_by_ports, runs_or_will_run
+from flota.specs.rollout.port_hints import WAIT_FOR_PORTS
 from flota.specs.services.service_tasks import is_another, is_idle, is_job
 from flota.specs.sort_keys import slot_order
 from flota.specs.syntax.wait_for_ports import NONE, ports_text
@@ -44,7 +45,9 @@ NOT_LISTENING = Code(
     grace=5,
     delay=30,
 )
-_IF_SLOW = "if the program only starts slowly, set that list, or a health check with --health-start-period"
+_IF_SLOW = "if the program only starts slowly, set that list, or a health check with " + setting(
+    "--health-start-period", "healthcheck.start_period"
+)
 
 
 @each_service
@@ -76,14 +79,14 @@ def _on_no_port(
     spec = _spec_of(view, service, earlier, tasks)
     is_same_version = spec is not None and not is_another(spec, service.spec.task)
     who = "earlier tasks" if is_same_version else "previous version"
-    text = f"service {name} listens on no port, although its {who} listened on {ports}; "
+    text: Wording = f"service {name} listens on no port, although its {who} listened on {ports}; "
     if unreachable := {port for task in ready for port in task.status.container.unreachable_ports}:
         # A list would not have helped: it accepts such a socket for a port that is neither published nor routed.
         text += f"it has bound {ports_text(unreachable)} to loopback or only to IPv6, instead of 0.0.0.0"
     elif is_same_version:
-        text += f"with --wait-for-ports {ports}, such tasks would not count as ready; {_IF_SLOW}"
+        text += "with " + WAIT_FOR_PORTS + f" {ports}, such tasks would not count as ready; " + _IF_SLOW
     else:
-        text += f"--wait-for-ports {ports} would have stopped this update; {_IF_SLOW}"
+        text += WAIT_FOR_PORTS + f" {ports} would have stopped this update; " + _IF_SLOW
     fix = _way_back(view, service, spec) + f"; if it need not listen: {_setting(service, NONE)}"
     yield NOT_LISTENING.problem(service, text, fix, cause=failed_update_id(view, service))
 

@@ -2,6 +2,7 @@
 
 from flota.manager.problems.model import ADVICE, CRITICAL, Code, Findings, View, each_node
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Wording, read_field
 from flota.specs.nodes.node_names import node_name
 from flota.specs.nodes.reboots import has_booted, is_pending
 from flota.v1.objects_pb2 import Node
@@ -30,8 +31,9 @@ REBOOT_FAILED = Code(
 @each_node
 def reboots(view: View, node: Node) -> Findings:
     name, reboot = node_name(node), node.reboot
+    message = read_field(reboot, "message")
     if reboot.phase == NodeReboot.PHASE_FAILED:
-        text = f"the reboot of node {name} has failed, and no other node is rebooted: {reboot.message}"
+        text: Wording = f"the reboot of node {name} has failed, and no other node is rebooted: " + message
         is_up = node.status.state == NodeState.NODE_STATE_READY
         first = "remove the cause" if is_up else "start the machine"
         if is_up and not has_booted(node):
@@ -45,5 +47,5 @@ def reboots(view: View, node: Node) -> Findings:
         if reboot.flag_survived:
             text, fix = f"{text} again right after one", f"on {name}: cat /run/reboot-required.pkgs"
         elif reboot.phase == NodeReboot.PHASE_SKIPPED and not has_booted(node):
-            text = f"{text}, and was skipped: {reboot.message}"
+            text = f"{text}, and was skipped: " + message
         yield REBOOT_REQUIRED.problem(node, text, fix)

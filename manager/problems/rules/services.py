@@ -30,7 +30,7 @@ from flota.specs.rollout.lifecycle import (
     was_assigned,
 )
 from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
-from flota.specs.rollout.port_hints import port_hint
+from flota.specs.rollout.port_hints import WAIT_FOR_PORTS, port_hint
 from flota.specs.services.restart_policy import delay_of
 from flota.specs.services.service_tasks import (
     at_rest,
@@ -39,6 +39,7 @@ from flota.specs.services.service_tasks import (
     is_outdated,
     may_end,
     place_of,
+    quoting_task,
     reason,
 )
 from flota.specs.services.task_images import images_of, only_copy_warnings
@@ -149,16 +150,15 @@ def replicas(view: View, service: Service) -> Findings:
         yield REPLICAS.undecided(service)
         return
     starting = sum(_is_in_start_period(view, task) for task in tasks)
+    text = f"service {name} has {ready} of {wanted} replicas"
     if is_expected := ready + starting >= wanted:
-        text = f"service {name} has {ready} of {wanted} replicas: {starting} in the health check's start period"
+        why: Wording = f"{starting} in the health check's start period"
     elif unready:
-        text = f"service {name} has {ready} of {wanted} replicas ready: the health check fails in {unready}"
+        text, why = f"{text} ready", f"the health check fails in {unready}"
     elif closed:
-        text = f"service {name} has {ready} of {wanted} replicas ready: "
-        text += _why_closed(service, tasks, closed, is_any_ready=bool(ready))
+        text, why = f"{text} ready", _why_closed(service, tasks, closed, is_any_ready=bool(ready))
     else:
         why = _why_short(view, service, tasks)
-        text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
     # Keep the problem pending while new replicas start. A scale-up in several steps is one continuous problem, which
     # could outlast the code's delay.
     is_expected |= bool(ready) and ready + _new_replicas(view, service, tasks, wanted) >= wanted
@@ -169,6 +169,7 @@ def replicas(view: View, service: Service) -> Findings:
         service,
         text,
         offer(f"flota service {command} {shell_words(name)}"),
+        reason=why,
         severity=WARNING if ready else CRITICAL,
         pending=is_expected,
         planned=not (unready or lost or status.given_up_tasks or any(_follows_failure(view, task) for task in tasks)),
@@ -176,12 +177,12 @@ def replicas(view: View, service: Service) -> Findings:
     )
 
 
-def _why_closed(service: Service, tasks: Sequence[Task], count: int, *, is_any_ready: bool) -> str:
+def _why_closed(service: Service, tasks: Sequence[Task], count: int, *, is_any_ready: bool) -> Wording:
     """Describe the `count` running tasks that lack a port, and say whether clients still reach them."""
-    ports = "any published or routed port that was served"
+    ports: Wording = "any published or routed port that was served"
     if any(map(lacks_listed_port, tasks)):
-        ports = f"all the ports of --wait-for-ports {service.spec.wait_for_ports}"
-    text = f"{count} running {'task does' if count == 1 else 'tasks do'} not listen on {ports}"
+        ports = "all the ports of " + WAIT_FOR_PORTS + f" {service.spec.wait_for_ports}"
+    text = f"{count} running {'task does' if count == 1 else 'tasks do'} not listen on " + ports
     if not is_any_ready:
         text += f", and {'gets' if count == 1 else 'get'} the traffic only because no task is ready"
     return text + next((port_hint(task, tasks) for task in tasks if classify(task) is Phase.PORTS_CLOSED), "")
@@ -285,7 +286,7 @@ def _awaited_maintenance(view: View, tasks: Sequence[Task]) -> str:
     return next(filter(None, (maintenance.why_waits(task, view.store) for task in unplaced)), "")
 
 
-def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
+def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> Wording:
     if service.waits_for:
         return f"waits for {service.waits_for}"
     if why := _awaited_maintenance(view, tasks):
@@ -297,7 +298,7 @@ def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> str:
         task for task in tasks if task.status.error and not is_started_and_wanted(task) and place_of(task) not in served
     )
     last = max(failed, key=lambda task: task.meta.version.index, default=None)
-    return reason(last) if last is not None else ""
+    return quoting_task(reason(last), last) if last is not None else ""
 
 
 @each_service
@@ -321,6 +322,7 @@ def crashing(view: View, service: Service) -> Findings:
         return
     last, name = max((slot[-1] for slot in loops), key=stopped_at), service.spec.annotations.name
     limit = service.spec.task.resources.limits.memory_bytes
+    why: Wording = ""
     if last.status.container.node_was_full:
         text = f"tasks of service {name} keep running out of memory, because their node is full"
         fix: Wording = "flota stats"
@@ -332,9 +334,9 @@ def crashing(view: View, service: Service) -> Findings:
         )
         text = f"tasks of service {name} keep running out of memory"
     else:
-        text = f"tasks of service {name} keep crashing: {reason(last)}"
+        text, why = f"tasks of service {name} keep crashing", quoting_task(reason(last), last)
         fix = offer(f"flota logs {shell_words(name)}") + _volume_repair(view, service, last)
-    yield CRASHING.problem(service, text, fix, cause=failed_update_id(view, service))
+    yield CRASHING.problem(service, text, fix, reason=why, cause=failed_update_id(view, service))
 
 
 def _volume_repair(view: View, service: Service, crashed: Task) -> str:

@@ -46,8 +46,10 @@ def followed_repositories(view: View) -> Findings:
     for stack in view.store.followed_stacks:
         if stack.status.error:
             cause, fix = _cause_and_fix(view, stack)
-            text = f"stack {stack.name} cannot follow its repository: {cause}"
-            yield SOURCE_UNREADABLE.problem(Subject("stack", stack.name, stack.id, stack.name), text, fix, part="look")
+            text = f"stack {stack.name} cannot follow its repository"
+            yield SOURCE_UNREADABLE.problem(
+                Subject("stack", stack.name, stack.id, stack.name), text, fix, reason=cause, part="look"
+            )
 
 
 def _cause_and_fix(view: View, stack: FollowedStack) -> tuple[str, str]:

@@ -25,7 +25,7 @@ from flota.manager.reports.availability import availability
 from flota.manager.store import tasks_of
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import Diagnostic, offer
+from flota.specs.messages.diagnostics import Diagnostic, Wording, offer, read_field
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_slow_to_listen
 from flota.specs.rollout.port_hints import port_hint
@@ -82,15 +82,15 @@ def stalled_update(view: View, service: Service) -> Findings:
     last, pause = _stalled_since(view, service)
     name = service.spec.annotations.name
     if view.now - last > STALL_TIMEOUT + pause:
-        why = f": {message}" if (message := rollout_of(view.store, service, view.now).message) else ""
-        text = f"the update of service {name} has made no progress since {utc(last)}{why}"
+        why = read_field(rollout_of(view.store, service, view.now), "message")
+        text: Wording = f"the update of service {name} has made no progress since {utc(last)}"
         fix = offer(f"flota service explain {shell_words(name)}")
         if not is_rolling_back(service):
             fix += _giving_up(view, service)
-        yield UPDATE_STALLED.problem(service, text, fix)
+        yield UPDATE_STALLED.problem(service, text, fix, reason=why)
     elif slow := next(filter(is_slow_to_listen, view.store.tasks.by("service", service.id)), None):
         hint = port_hint(slow, view.store.tasks.by("service", service.id))
-        text = f"{name_of(slow, view.store.nodes.get(slow.node_id))} is {slow.status.error}{hint}"
+        text = f"{name_of(slow, view.store.nodes.get(slow.node_id))} is {slow.status.error}" + hint
         fix = offer(f"flota logs {shell_words(name)}")
         if way_back(service):
             fix += _giving_up(view, service)
@@ -125,17 +125,18 @@ async def stalled_deploys(view: View) -> AsyncFindings:
         is_held = run.release.state == Release.STATE_HELD
         if run.finished or is_held or view.now - (last := seconds(run.meta.updated_at)) <= STALL_TIMEOUT:
             continue
-        waits, why = 0.0, ""
+        waits = 0.0
+        why: Wording = ""
         async for service in each(view.store.services.by("stack", run.stack)):
             since, pause = _stalled_since(view, service)
             last, waits = max(last, since), max(waits, pause)
             rollout = rollout_of(view.store, service, view.now)
             if rollout.cause == RolloutCause.ROLLOUT_CAUSE_NODE_UNREACHABLE and (is_job(service) or not why):
-                why = f": {rollout.message}"
+                why = read_field(rollout, "message")
         if view.now - last > STALL_TIMEOUT + waits:
-            text = f"the deploy of stack {run.stack} has made no progress since {utc(last)}{why}"
+            text = f"the deploy of stack {run.stack} has made no progress since {utc(last)}"
             subject = Subject("stack", run.stack, stack=run.stack)
-            yield DEPLOY_STALLED.problem(subject, text, f"flota stack ps {shell_words(run.stack)}")
+            yield DEPLOY_STALLED.problem(subject, text, f"flota stack ps {shell_words(run.stack)}", reason=why)
 
 
 @whole_swarm("stack_run", every=10)

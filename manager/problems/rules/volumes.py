@@ -24,7 +24,7 @@ from flota.manager.problems.rules.stalls import STALL_TIMEOUT
 from flota.manager.volumes.backups.verification import open_failure
 from flota.manager.volumes.copies.plan import is_wanted_copied
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import offer
+from flota.specs.messages.diagnostics import Wording, offer, read_field
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.rules.mounts import TEMPLATE
@@ -183,7 +183,7 @@ _BEFORE_BACKUP = {
 async def copies_and_moves(view: View) -> AsyncFindings:
     async for home in each(view.store.volume_homes):
         if home.copy_trouble:
-            text = f"the copies of volume {home.name} are behind: {home.copy_trouble}"
+            text: Wording = f"the copies of volume {home.name} are behind: " + read_field(home, "copy_trouble")
             yield COPIES_BEHIND.problem(
                 volume_subject(view, home), text, f"flota volume inspect {shell_words(home.name)}"
             )
@@ -194,7 +194,7 @@ async def copies_and_moves(view: View) -> AsyncFindings:
             )
         move = home.move
         if move.cause and move.phase == VolumeMove.PHASE_FAILED:
-            text = f"volume {home.name} cannot leave {home.hostname}: {move.error}"
+            text = f"volume {home.name} cannot leave {home.hostname}: " + read_field(move, "error")
             show = (
                 f"service explain {shell_words(home.writers[-1])}"
                 if home.writers

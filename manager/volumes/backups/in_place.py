@@ -28,7 +28,7 @@ from flota.manager.volumes.handover.writers import replace_tasks
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.specs.ids import new_id
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import flag, offer
+from flota.specs.messages.diagnostics import flag, mention, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.recovery import is_isolated
 from flota.specs.rollout.lifecycle import runs_or_will_run
@@ -213,7 +213,7 @@ async def _until_finished(restore: VolumeRestore, store: Store) -> None:
         with suppress(WatchClosed), store.watch("volume_home") as changes:
             await changes.next()
     if not (stored := _homes_in(restore, store)):
-        raise Unavailable("the volume was removed or restored again meanwhile: see `flota volume ls`")
+        raise Unavailable("the volume was removed or restored again meanwhile: see " + mention("volume ls"))
     if error := stored[0].restore.error:
         restored = ", ".join(swap.restored for swap in restore.swaps)
         raise FailedPrecondition(f"the restore was abandoned: {error}; its data is left in {restored}")

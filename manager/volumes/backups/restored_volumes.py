@@ -8,7 +8,7 @@ from flota.manager.homes.states import lineages
 from flota.manager.homes.states.reports import wait_for_report
 from flota.manager.store import ReadTables, Store, Transaction
 from flota.rpc.errors import AlreadyExists, Unavailable
-from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import mention
 from flota.specs.nodes.node_names import node_name
 from flota.v1.objects_pb2 import Node
 
@@ -25,7 +25,7 @@ async def until_reported(store: Store, name: str, node: Node) -> None:
     if not await wait_for_report(store, is_reported, _REPORT_TIMEOUT):
         raise Unavailable(
             f"volume {name} is restored on {node.description.hostname}, which has not reported it yet: "
-            "use it only when `flota volume ls` shows it"
+            "use it only when " + mention("volume ls") + " shows it"
         )
 
 
@@ -56,8 +56,9 @@ def _check_no_copy(tables: ReadTables, name: str) -> None:
     """
     for node in tables.nodes.by("volume", f"{name}.copy") if tables.volume_homes.by("name", name) else ():
         raise AlreadyExists(
-            f"volume {name} has a copy on {node.description.hostname}: go on from it with `flota volume promote "
-            f"{shell_words(name)}` (then --in-place can restore a backup), or restore under another name"
+            f"volume {name} has a copy on {node.description.hostname}: go on from it with "
+            + mention("volume promote", name)
+            + " (then --in-place can restore a backup), or restore under another name"
         )
 
 
@@ -74,7 +75,7 @@ def _take_home(tx: Transaction, name: str, node: Node) -> None:
     except AlreadyExists:
         raise AlreadyExists(
             f"volume {name} is restored on {node.description.hostname}, but meanwhile another node has got one of "
-            "that name, which tasks may use instead: see `flota volume ls`"
+            "that name, which tasks may use instead: see " + mention("volume ls")
         ) from None
     stored = tx.volume_homes.by("name", name)
     reported = (tx.nodes.get(node.id) or node).description.volumes

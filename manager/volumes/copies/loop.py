@@ -21,7 +21,7 @@ from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.manager.volumes.handover.groups import group_of
 from flota.rpc.errors import FailedPrecondition, FlotaError
-from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Diagnostic, Wording, diagnostic_of, mention
 from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.volume_copies_pb2 import TransferProgress
@@ -70,7 +70,7 @@ class Copies(KeyedController[_Key]):
         self._rounds: dict[Hashable, Rounds] = {}
         # By group: when this leader first saw the group's home as lost, and why automatic promotion was refused.
         self._lost_since: dict[Hashable, float] = {}
-        self._refusals: dict[Hashable, str] = {}
+        self._refusals: dict[Hashable, Diagnostic] = {}
         # Ids of the homes whose copy is being promoted. Replicating to that copy would undo the promotion.
         self._promoted: set[str] = set()
         self._promotion_ended = asyncio.Event()
@@ -151,22 +151,22 @@ class Copies(KeyedController[_Key]):
         await rounds.follow(group, holders if self._promoted.isdisjoint(home.id for home in group.homes) else [])
         if self._is_failover_due(group) or restored_nodes.may_resume(group, self._store):
             self.enqueue((_Job.FAIL_OVER, group.key))
-        text = plan.problem(group, self._store, holders, rounds.fault, rounds.since, now) or rounds.loss
+        text: Wording = plan.problem(group, self._store, holders, rounds.fault, rounds.since, now) or rounds.loss
         if text and now < (deadline := promotion.reboot_deadline(group, self._store)) < math.inf:
             text = (
                 f"its home {group.homes[0].hostname} has shut down; a copy is promoted unless it returns by "
                 f"{time.strftime('%Y-%m-%d %H:%M:%S UTC', time.gmtime(deadline))}, "
-                f"or at once with `flota volume promote {shell_words(group.homes[0].name)}`"
+                "or at once with " + mention("volume promote", group.homes[0].name)
             )
         if promotion.awaits_daemon(group, self._store) and (text or self._has_outlasted_lease(group)):
             text = (
                 f"flota on its home {group.homes[0].hostname} is stopped, locked or restarting; the volume waits while "
                 f"that machine answers, or goes on without its last writes with "
-                f"`flota volume promote {shell_words(group.homes[0].name)}`"
+                + mention("volume promote", group.homes[0].name)
             )
         elif refusal := self._refusals.get(group.key):
-            text = f"its home is lost, and no copy is promoted: {refusal}"
-        full = rounds.full_nodes(text)
+            text = "its home is lost, and no copy is promoted: " + refusal
+        full = rounds.full_nodes(str(text))
         if not all(plan.has_problem(home, text, full) for home in group.homes):
             await self._store.update(partial(plan.set_problem, group=group, text=text, full_node_ids=full))
 
@@ -208,7 +208,7 @@ class Copies(KeyedController[_Key]):
             )
         except FlotaError as error:
             if group.key in self._lost_since:
-                self._refusals[group.key] = str(error)
+                self._refusals[group.key] = diagnostic_of(error)
             raise
 
     async def _resume(self, group: plan.Group) -> bool:

@@ -10,6 +10,7 @@ from flota.manager.eligibility.eligibility import next_task, selection_of, why_e
 from flota.manager.homes.placement.homes import mounting, own_home
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Transaction
+from flota.specs.messages.diagnostics import Wording, write_field
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.task_states import template_slot
 from flota.specs.volumes.copies import every, is_copied
@@ -261,17 +262,17 @@ def record(
     return True
 
 
-def has_problem(home: VolumeHome, text: str, full_node_ids: Sequence[str]) -> bool:
+def has_problem(home: VolumeHome, text: Wording, full_node_ids: Sequence[str]) -> bool:
     """Whether `set_problem` would change nothing."""
-    return home.copy_trouble == text and list(home.full_node_ids) == list(full_node_ids)
+    return home.copy_trouble == str(text) and list(home.full_node_ids) == list(full_node_ids)
 
 
-def set_problem(tx: Transaction, group: Group, text: str, full_node_ids: Sequence[str] = ()) -> None:
+def set_problem(tx: Transaction, group: Group, text: Wording, full_node_ids: Sequence[str] = ()) -> None:
     """Store why the copies are behind, and which nodes have no space for them."""
     for home in filter(None, (tx.volume_homes.get(one.id) for one in group.homes)):
         if not has_problem(home, text, full_node_ids):
             written = changed(home)
-            written.copy_trouble = text
+            write_field(written, "copy_trouble", text)
             written.full_node_ids[:] = full_node_ids
             tx.update(written)
 
@@ -296,7 +297,7 @@ def tidy(tx: Transaction, home_id: str) -> None:
     """Clean up a volume that is no longer replicated: clear its lag problem, and forget unwanted copies."""
     if (home := tx.volume_homes.get(home_id)) is not None:
         written = changed(home)
-        written.copy_trouble = ""
+        write_field(written, "copy_trouble", "")
         del written.full_node_ids[:]
         if is_copied_no_longer(home, tx):
             del written.copies[:]

@@ -21,6 +21,7 @@ from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.leases import rules as leases
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Wording, mention, offer
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_terminal, task_name
 from flota.specs.volumes.copies import every, lease_of
@@ -163,13 +164,13 @@ def _is_gone(homes: Sequence[VolumeHome], copy: VolumeCopy, tables: ReadTables) 
     return plan.is_ready(node) and not all(plan.reports_copy(node, home) for home in homes)
 
 
-def explain_vanished_copies(homes: Sequence[VolumeHome], tables: ReadTables) -> str:
+def explain_vanished_copies(homes: Sequence[VolumeHome], tables: ReadTables) -> Wording:
     """Return the finding and its remedies if all recorded copies are gone from their nodes, or an empty string."""
     copies = plan.common_copies(homes)
     are_gone = any(home.are_copies_gone for home in homes) or all(_is_gone(homes, copy, tables) for copy in copies)
     if not copies or not are_gone:
         return ""
-    text = (
+    text: Wording = (
         f"{copies[0].hostname} no longer has its copy; if a disk was mounted or unmounted there, undo that; "
         f"or bring {homes[0].hostname} and its disk back"
     )
@@ -177,7 +178,7 @@ def explain_vanished_copies(homes: Sequence[VolumeHome], tables: ReadTables) -> 
     if all(lineages.left_behind(home, node) is not None for home in homes):
         text += (
             f"; or go on from the volume that a failover has left on {copies[0].hostname}, without all writes since "
-            f"that failover, with `flota volume promote {shell_words(homes[0].name)}`"
+            "that failover, with " + mention("volume promote", homes[0].name)
         )
     return text
 
@@ -238,26 +239,27 @@ def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current
     """
     promotion = choose([current(home, tables) for home in group.homes], tables)
     name, copy = group.homes[0].name, promotion.copy
-    advice = f"`flota volume promote {shell_words(name)}` goes on from the copy"
+    advice = mention("volume promote", name) + " goes on from the copy"
     if promotion.writers:
-        raise FailedPrecondition(f"{task_name(promotion.writers[0])} has no lease, and may still write; {advice}")
+        raise FailedPrecondition(f"{task_name(promotion.writers[0])} has no lease, and may still write; " + advice)
     for later in (home.later_states for home in group.homes):
         if later and all(state.node_id != copy.node_id for state in later):
             raise FailedPrecondition(
                 f"{later[0].hostname} has a later state than the copy; "
-                f"`flota volume promote --node {shell_words(later[0].hostname, name)}` goes on from that state"
+                + offer(f"flota volume promote --node {shell_words(later[0].hostname, name)}", "`{}`")
+                + " goes on from that state"
             )
     if why := why_no_start(group.homes[0], copy, tables):
-        raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service: {why}; {advice}")
+        raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service: {why}; " + advice)
     node = tables.nodes.get(group.node_id)
     lost_at = seconds(node.status.since) if node is not None and not plan.is_ready(node) else now
     taken_at = seconds(copy.taken_at)
     if current_at and taken_at <= tables.waits_restart_at and copy.epoch == group.homes[0].epoch:
         taken_at = max(taken_at, current_at - plan.oldest_allowed(group.mount))
     if not taken_at:
-        raise FailedPrecondition(f"the age of the copy is unknown; {advice}")
+        raise FailedPrecondition("the age of the copy is unknown; " + advice)
     if lost_at - taken_at > (limit := max(_PERIODS * every(group.mount), _LEAST_AGE)):
-        raise FailedPrecondition(f"the copy was more than {limit:g} s old when the home was lost; {advice}")
+        raise FailedPrecondition(f"the copy was more than {limit:g} s old when the home was lost; " + advice)
     return promotion
 
 

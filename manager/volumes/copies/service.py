@@ -9,6 +9,7 @@ from flota.manager.store import Store, Transaction
 from flota.manager.volumes.copies import plan, promotion, restored_nodes
 from flota.manager.volumes.copies.loop import Copies
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.messages.diagnostics import mention
 from flota.specs.volumes.volume_moves import is_unfinished
 from flota.v1.objects_pb2 import Node, VolumeHome
 from flota.v1.volume_copies_pb2 import (
@@ -158,5 +159,5 @@ def _abandon_homes(tx: Transaction, abandoned: list[VolumeHome]) -> None:
 def _create_homes(tx: Transaction, lost: list[VolumeHome]) -> None:
     for home in lost:
         if tx.volume_homes.by("name", home.name) or lineages.data_holders(home.name, tx):
-            raise FailedPrecondition(f"volume {home.name} has appeared meanwhile: see `flota volume ls`")
+            raise FailedPrecondition(f"volume {home.name} has appeared meanwhile: see " + mention("volume ls"))
         tx.create(home)

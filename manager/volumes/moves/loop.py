@@ -23,6 +23,7 @@ from flota.manager.volumes.moves.runner import Runner
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import constraints_hold
 from flota.specs.ids import new_id
+from flota.specs.messages.diagnostics import Wording, diagnostic_of, write_field
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.v1.objects_pb2 import Node, Task, VolumeHome, VolumeMove
@@ -42,7 +43,7 @@ _CHECK_TIMEOUT = 30.0
 class Refused(FailedPrecondition):
     """No node can take the volumes. `target_id` is a node that could run their tasks, or empty."""
 
-    def __init__(self, message: str, target_id: str = "") -> None:
+    def __init__(self, message: Wording, target_id: str = "") -> None:
         super().__init__(message)
         self.target_id = target_id
 
@@ -100,8 +101,8 @@ class Moves(KeyedController[_Key]):
         if not fitting:
             raise Refused("; ".join(reasons[:_MAX_NAMED]) or "there is no other node")
         source, why = await self._measure(group.node_id, group)
-        if why := why or targets.stuck(group, source, self._store):
-            raise Refused(f"{targets.name_of(group.node_id, self._store)}: {why}", fitting[0])
+        if obstacle := why or targets.stuck(group, source, self._store):
+            raise Refused(f"{targets.name_of(group.node_id, self._store)}: " + obstacle, fitting[0])
         reasons.clear()
         for node_id in fitting:
             target, why = await self._measure(node_id, group)
@@ -224,7 +225,8 @@ class Moves(KeyedController[_Key]):
             move = await self.plan(group)
         except Refused as error:
             target_id = error.target_id or (last.target_id if has_failed else "")
-            move = VolumeMove(id=new_id(self._rng), target_id=target_id, error=str(error))
+            move = VolumeMove(id=new_id(self._rng), target_id=target_id)
+            write_field(move, "error", diagnostic_of(error))
             if has_failed and not target_id and last.error == move.error:
                 # There is still no node that can run the group's tasks. Rechecking is cheap, so no new failure is
                 # stored.

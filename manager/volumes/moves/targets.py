@@ -14,7 +14,7 @@ from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.readers import is_global_reader
-from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import Wording, mention
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_one_off
 from flota.specs.volumes.states import is_before_copy
@@ -177,7 +177,7 @@ def _nodes_of_idle_members(demand: Demand, snapshot: NodeSnapshot, tables: ReadT
     return node_ids
 
 
-def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> str:
+def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> Wording:
     """Why the volumes cannot leave their node; empty if they can."""
     for name in group.names:
         if name not in source.volumes:
@@ -188,8 +188,8 @@ def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> s
             return f"volume {name} is used by {user}, which cannot move with it"
     for home in group.homes:
         if fault := lineages.fault(home, tables.nodes.get(home.node_id) or Node()):
-            advice = f"; `flota volume promote {shell_words(home.name)}` goes on from a copy" if home.copies else ""
-            return f"the storage of volume {home.name} {fault}{advice}"
+            advice = "; " + mention("volume promote", home.name) + " goes on from a copy" if home.copies else ""
+            return f"the storage of volume {home.name} {fault}" + advice
         if is_before_copy(source.volumes[home.name], newest_state(home)):
             return f"volume {home.name} is older there than its copy, which it would replace"
     return ""

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1a\x66lota/v1/diagnostics.proto\x12\x08\x66lota.v1\"\x9a\x02\n\nDiagnostic\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12(\n\x05steps\x18\x03 \x03(\x0b\x32\x19.flota.v1.Diagnostic.Step\x12.\n\x05names\x18\x04 \x03(\x0b\x32\x1f.flota.v1.Diagnostic.NamesEntry\x12\x12\n\x06output\x18\xa1\xe1\xe6\x95\x01 \x01(\t\x1a,\n\nNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1aT\n\x04Step\x12\r\n\x05words\x18\x01 \x01(\t\x12\r\n\x05typed\x18\x02 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\t\x12\x0c\n\x04\x66lag\x18\x04 \x01(\t\x12\x0f\n\x07in_file\x18\x05 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1a\x66lota/v1/diagnostics.proto\x12\x08\x66lota.v1\"\xaa\x02\n\nDiagnostic\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12(\n\x05steps\x18\x03 \x03(\x0b\x32\x19.flota.v1.Diagnostic.Step\x12.\n\x05names\x18\x04 \x03(\x0b\x32\x1f.flota.v1.Diagnostic.NamesEntry\x12\x12\n\x06output\x18\xa1\xe1\xe6\x95\x01 \x01(\t\x1a,\n\nNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x64\n\x04Step\x12\r\n\x05words\x18\x01 \x01(\t\x12\r\n\x05typed\x18\x02 \x01(\t\x12\x0f\n\x07\x63ommand\x18\x03 \x01(\t\x12\x0c\n\x04\x66lag\x18\x04 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x06 \x01(\t\x12\x0f\n\x07in_file\x18\x05 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,9 +34,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DIAGNOSTIC_NAMESENTRY']._loaded_options = None
   _globals['_DIAGNOSTIC_NAMESENTRY']._serialized_options = b'8\001'
   _globals['_DIAGNOSTIC']._serialized_start=41
-  _globals['_DIAGNOSTIC']._serialized_end=323
+  _globals['_DIAGNOSTIC']._serialized_end=339
   _globals['_DIAGNOSTIC_NAMESENTRY']._serialized_start=193
   _globals['_DIAGNOSTIC_NAMESENTRY']._serialized_end=237
   _globals['_DIAGNOSTIC_STEP']._serialized_start=239
-  _globals['_DIAGNOSTIC_STEP']._serialized_end=323
+  _globals['_DIAGNOSTIC_STEP']._serialized_end=339
 # @@protoc_insertion_point(module_scope)

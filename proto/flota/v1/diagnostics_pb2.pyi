@@ -56,6 +56,7 @@ class Diagnostic(_message.Message):
         TYPED_FIELD_NUMBER: _builtins.int
         COMMAND_FIELD_NUMBER: _builtins.int
         FLAG_FIELD_NUMBER: _builtins.int
+        ACTION_FIELD_NUMBER: _builtins.int
         IN_FILE_FIELD_NUMBER: _builtins.int
         words: _builtins.str
         """With their punctuation and spaces."""
@@ -65,8 +66,10 @@ class Diagnostic(_message.Message):
         """The control is this command line, which runs as it is."""
         flag: _builtins.str
         """The control is this flag, such as --prune."""
+        action: _builtins.str
+        """The control is the command with these words, such as "secret rm", which the sentence uses as a noun."""
         in_file: _builtins.str
-        """Without a command or a flag: how to word the control for someone who edits a Compose file. May be empty."""
+        """Without any of these: how to word the control for someone who edits a Compose file. May be empty."""
         def __init__(
             self,
             *,
@@ -74,11 +77,12 @@ class Diagnostic(_message.Message):
             typed: _builtins.str = ...,
             command: _builtins.str = ...,
             flag: _builtins.str = ...,
+            action: _builtins.str = ...,
             in_file: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "flag", b"flag", "in_file", b"in_file", "typed", b"typed", "words", b"words"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "command", b"command", "flag", b"flag", "in_file", b"in_file", "typed", b"typed", "words", b"words"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

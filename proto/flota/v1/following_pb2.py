@@ -22,6 +22,7 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from flota.v1 import diagnostics_pb2 as flota_dot_v1_dot_diagnostics__pb2
 from flota.v1 import findings_pb2 as flota_dot_v1_dot_findings__pb2
 from flota.v1 import objects_pb2 as flota_dot_v1_dot_objects__pb2
 from flota.v1 import releases_pb2 as flota_dot_v1_dot_releases__pb2
@@ -33,7 +34,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x66lota/v1/following.proto\x12\x08\x66lota.v1\x1a\x17\x66lota/v1/findings.proto\x1a\x16\x66lota/v1/objects.proto\x1a\x17\x66lota/v1/releases.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/stack.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8f\x03\n\nFollowSpec\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06\x62ranch\x18\x02 \x01(\t\x12\r\n\x05paths\x18\x03 \x03(\t\x12(\n\x05\x65very\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\ngit_secret\x18\x05 \x01(\t\x12\x12\n\nage_secret\x18\x06 \x01(\t\x12\x16\n\x0ewebhook_secret\x18\x07 \x01(\t\x12\x17\n\x0fregistry_secret\x18\x08 \x01(\t\x12\x13\n\x0bknown_hosts\x18\t \x01(\t\x12\r\n\x05prune\x18\n \x01(\x08\x12\x12\n\nundo_drift\x18\x0b \x01(\x08\x12\x36\n\tvariables\x18\x1e \x03(\x0b\x32#.flota.v1.FollowSpec.VariablesEntry\x12\x18\n\x10variables_secret\x18\x1f \x01(\t\x12\x16\n\x0eholds_failures\x18\x0c \x01(\x08\x1a\x30\n\x0eVariablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x9e\x0e\n\x0c\x46ollowStatus\x12-\n\tlooked_at\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12%\n\x05\x66\x61ult\x18\xad\x02 \x01(\x0e\x32\x15.flota.v1.SourceFault\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x15\n\rfailed_commit\x18\x05 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x06 \x01(\t\x12\'\n\x03run\x18\x07 \x01(\x0b\x32\x1a.flota.v1.FollowStatus.Run\x12\r\n\x05\x64rift\x18\x08 \x03(\t\x12\x15\n\rdrift_checked\x18\t \x01(\t\x12\x30\n\x05\x62uilt\x18\n \x03(\x0b\x32!.flota.v1.FollowStatus.BuiltEntry\x12\r\n\x05\x61sked\x18\x0b \x01(\x04\x12\x10\n\x08\x61nswered\x18\x0c \x01(\x04\x12\x10\n\x08outdated\x18\r \x01(\x08\x12\x0c\n\x04kept\x18\x0e \x03(\t\x12-\n\tfailed_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0c\x62uild_output\x18\x10 \x03(\t\x12\x11\n\tsuspended\x18\x1e \x01(\x08\x12\x0f\n\x07\x63ontent\x18\x1f \x01(\t\x12:\n\nunfinished\x18  \x03(\x0b\x32&.flota.v1.FollowStatus.UnfinishedEntry\x12;\n\x0brolled_back\x18! \x03(\x0b\x32&.flota.v1.FollowStatus.RolledBackEntry\x12\x13\n\x0b\x61pplies_all\x18\" \x01(\x08\x12\x18\n\x10\x63hecks_variables\x18# \x01(\x08\x12\x43\n\x0funset_variables\x18$ \x03(\x0b\x32*.flota.v1.FollowStatus.UnsetVariablesEntry\x12\x10\n\x08warnings\x18% \x03(\t\x12 \n\x05notes\x18R \x03(\x0b\x32\x11.flota.v1.Finding\x12\r\n\x05mixed\x18& \x03(\t\x12\x18\n\x0fnot_rolled_back\x18\xaa\x01 \x03(\t\x12\x19\n\x10left_rolled_back\x18\xac\x02 \x03(\t\x12\x37\n\x0bpreparation\x18\' \x01(\x0b\x32\".flota.v1.FollowStatus.Preparation\x12\x31\n\x0f\x65nv_file_values\x18\x95\x02 \x01(\x0e\x32\x17.flota.v1.EnvFileValues\x12\x1a\n\x11variables_version\x18\xb3\x01 \x01(\t\x1a\xcb\x02\n\x03Run\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x63ommit\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x11\n\tgoes_back\x18\x04 \x01(\x08\x12\x34\n\x05\x62uilt\x18\x05 \x03(\x0b\x32%.flota.v1.FollowStatus.Run.BuiltEntry\x12\x0c\n\x04kept\x18\x06 \x03(\t\x12\x14\n\x0cundoes_drift\x18\x1e \x01(\x08\x12\x10\n\x08rebuilds\x18\x1f \x01(\x08\x12&\n\x05state\x18\x07 \x01(\x0e\x32\x17.flota.v1.Release.State\x12\x0e\n\x06reason\x18\x08 \x01(\t\x12\x19\n\x11refuses_promotion\x18  \x01(\x08\x12\x16\n\x0ehas_failed_job\x18! \x01(\x08\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x81\x02\n\x0bPreparation\x12\x0e\n\x06\x63ommit\x18\x01 \x01(\t\x12\x37\n\x05stage\x18\x02 \x01(\x0e\x32(.flota.v1.FollowStatus.Preparation.Stage\x12\x0c\n\x04node\x18\x03 \x01(\t\"\x9a\x01\n\x05Stage\x12\x15\n\x11STAGE_UNSPECIFIED\x10\x00\x12\x1a\n\x16STAGE_WAITING_TO_FETCH\x10\x01\x12\x12\n\x0eSTAGE_FETCHING\x10\x02\x12\x1a\n\x16STAGE_WAITING_TO_BUILD\x10\x03\x12\x1a\n\x16STAGE_WAITING_FOR_NODE\x10\x04\x12\x12\n\x0eSTAGE_BUILDING\x10\x05\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1aG\n\x0fUnfinishedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.flota.v1.FieldPaths:\x02\x38\x01\x1aG\n\x0fRolledBackEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.flota.v1.FieldPaths:\x02\x38\x01\x1a\x35\n\x13UnsetVariablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xcc\x02\n\rFollowedStack\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\"\n\x04spec\x18\x04 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x1e\n\x05owner\x18\x05 \x01(\x0b\x32\x0f.flota.v1.Owner\x12&\n\x06status\x18\x06 \x01(\x0b\x32\x16.flota.v1.FollowStatus\x12\x16\n\x0e\x61\x63\x63\x65pted_index\x18( \x01(\x04\x12\x45\n\x12replaced_variables\x18) \x01(\x0b\x32).flota.v1.FollowedStack.ReplacedVariables\x1a\x38\n\x11ReplacedVariables\x12\x11\n\toperators\x18\x01 \x03(\t\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x02 \x01(\x0c\"x\n\x12\x46ollowStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x30\n\x0f\x65nv_file_values\x18\x03 \x01(\x0e\x32\x17.flota.v1.EnvFileValues\"=\n\x13\x46ollowStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"$\n\x14UnfollowStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\x15UnfollowStackResponse\"\x1b\n\x19ListFollowedStacksRequest\"E\n\x1aListFollowedStacksResponse\x12\'\n\x06stacks\x18\x01 \x03(\x0b\x32\x17.flota.v1.FollowedStack\" \n\x10SyncStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x11SyncStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"6\n\x13SuspendStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tsuspended\x18\x02 \x01(\x08\">\n\x14SuspendStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"\x9d\x01\n\x13StackWebhookRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\t\x12\x12\n\nwebhook_id\x18\x05 \x01(\t\x12\x19\n\x11webhook_timestamp\x18\x06 \x01(\t\x12\x19\n\x11webhook_signature\x18\x07 \x01(\t\"\x16\n\x14StackWebhookResponse\"\xaa\x07\n\x11ReadCommitRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x17\n\x0fgit_credentials\x18\x03 \x01(\x0c\x12\x16\n\x0e\x61ge_identities\x18\x04 \x01(\x0c\x12\x17\n\x0fregistry_logins\x18\x05 \x01(\x0c\x12\x35\n\x05\x62uilt\x18\x06 \x03(\x0b\x32&.flota.v1.ReadCommitRequest.BuiltEntry\x12\x10\n\x08is_admin\x18\x07 \x01(\x08\x12\x14\n\x0cimage_stacks\x18} \x03(\t\x12\x44\n\rshared_images\x18~ \x03(\x0b\x32-.flota.v1.ReadCommitRequest.SharedImagesEntry\x12\x0e\n\x06\x66older\x18\x08 \x01(\t\x12\x16\n\x0eprivate_folder\x18\t \x01(\t\x12\x0e\n\x06socket\x18\n \x01(\t\x12\x16\n\x0evariables_file\x18\x1e \x01(\x0c\x12\x18\n\x10\x63hecks_variables\x18\x1f \x01(\x08\x12\x15\n\rallowed_unset\x18  \x03(\t\x12\x0e\n\x06\x63ommit\x18! \x01(\t\x12\x1d\n\x15keeps_plain_variables\x18\" \x01(\x08\x12+\n\x07storage\x18\xd4\x02 \x01(\x0b\x32\x19.flota.v1.DeployedStorage\x12\r\n\x05pulls\x18# \x01(\x08\x12\x31\n\x0f\x65nv_file_values\x18\x95\x02 \x01(\x0e\x32\x17.flota.v1.EnvFileValues\x12\x1e\n\x05nodes\x18\x96\x01 \x03(\x0b\x32\x0e.flota.v1.Node\x12@\n\nplacements\x18\x97\x01 \x03(\x0b\x32+.flota.v1.ReadCommitRequest.PlacementsEntry\x12$\n\x17\x61\x63\x63\x65pted_variables_file\x18( \x01(\x0cH\x00\x88\x01\x01\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11SharedImagesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x46\n\x0fPlacementsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x05value\x18\x02 \x01(\x0b\x32\x13.flota.v1.Placement:\x02\x38\x01\x42\x1a\n\x18_accepted_variables_fileJ\x06\x08\x98\x01\x10\x99\x01\"\x98\x04\n\x12ReadCommitResponse\x12\x0e\n\x06\x63ommit\x18\x01 \x01(\t\x12\"\n\x05stack\x18\x02 \x01(\x0b\x32\x13.flota.v1.StackSpec\x12\x36\n\x05\x62uilt\x18\x03 \x03(\x0b\x32\'.flota.v1.ReadCommitResponse.BuiltEntry\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x10\n\x08may_pass\x18\x05 \x01(\x08\x12%\n\x05\x66\x61ult\x18\xad\x02 \x01(\x0e\x32\x15.flota.v1.SourceFault\x12\x14\n\x0c\x62uild_output\x18\x06 \x03(\t\x12I\n\x0funset_variables\x18\x1e \x03(\x0b\x32\x30.flota.v1.ReadCommitResponse.UnsetVariablesEntry\x12\x13\n\x0bneeds_build\x18\x1f \x01(\x08\x12\x13\n\x0b\x62\x61se_images\x18  \x03(\t\x12\x16\n\x0ereusable_bytes\x18! \x01(\x04\x12\x1a\n\x11variables_version\x18\xb3\x01 \x01(\t\x12*\n\x07\x65\x66\x66\x65\x63ts\x18( \x01(\x0b\x32\x19.flota.v1.VariableEffects\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x35\n\x13UnsetVariablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xfd\x01\n\x0fVariableEffects\x12\x39\n\x08services\x18\x01 \x03(\x0b\x32\'.flota.v1.VariableEffects.ServicesEntry\x12\x14\n\x0csame_objects\x18\x02 \x03(\t\x1a\x43\n\tOfService\x12\'\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x0b\x32\x15.flota.v1.ServiceSpec\x12\r\n\x05paths\x18\x02 \x03(\t\x1aT\n\rServicesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x32\n\x05value\x18\x02 \x01(\x0b\x32#.flota.v1.VariableEffects.OfService:\x02\x38\x01\"\xdb\x01\n\x0f\x44\x65ployedStorage\x12\x0f\n\x07volumes\x18\x01 \x03(\t\x12\x39\n\x08services\x18\x02 \x03(\x0b\x32\'.flota.v1.DeployedStorage.ServicesEntry\x1a)\n\x06Mounts\x12\x1f\n\x06mounts\x18\x01 \x03(\x0b\x32\x0f.flota.v1.Mount\x1aQ\n\rServicesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12/\n\x05value\x18\x02 \x01(\x0b\x32 .flota.v1.DeployedStorage.Mounts:\x02\x38\x01*h\n\rEnvFileValues\x12\x1f\n\x1b\x45NV_FILE_VALUES_UNSPECIFIED\x10\x00\x12\x1d\n\x19\x45NV_FILE_VALUES_COMMITTED\x10\x01\x12\x17\n\x13\x45NV_FILE_VALUES_ALL\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x66lota/v1/following.proto\x12\x08\x66lota.v1\x1a\x1a\x66lota/v1/diagnostics.proto\x1a\x17\x66lota/v1/findings.proto\x1a\x16\x66lota/v1/objects.proto\x1a\x17\x66lota/v1/releases.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/stack.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8f\x03\n\nFollowSpec\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06\x62ranch\x18\x02 \x01(\t\x12\r\n\x05paths\x18\x03 \x03(\t\x12(\n\x05\x65very\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\ngit_secret\x18\x05 \x01(\t\x12\x12\n\nage_secret\x18\x06 \x01(\t\x12\x16\n\x0ewebhook_secret\x18\x07 \x01(\t\x12\x17\n\x0fregistry_secret\x18\x08 \x01(\t\x12\x13\n\x0bknown_hosts\x18\t \x01(\t\x12\r\n\x05prune\x18\n \x01(\x08\x12\x12\n\nundo_drift\x18\x0b \x01(\x08\x12\x36\n\tvariables\x18\x1e \x03(\x0b\x32#.flota.v1.FollowSpec.VariablesEntry\x12\x18\n\x10variables_secret\x18\x1f \x01(\t\x12\x16\n\x0eholds_failures\x18\x0c \x01(\x08\x1a\x30\n\x0eVariablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x83\x0f\n\x0c\x46ollowStatus\x12-\n\tlooked_at\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12%\n\x05\x66\x61ult\x18\xad\x02 \x01(\x0e\x32\x15.flota.v1.SourceFault\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x15\n\rfailed_commit\x18\x05 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x06 \x01(\t\x12\x31\n\x12\x66\x61ilure_diagnostic\x18\xde\x02 \x01(\x0b\x32\x14.flota.v1.Diagnostic\x12\'\n\x03run\x18\x07 \x01(\x0b\x32\x1a.flota.v1.FollowStatus.Run\x12\r\n\x05\x64rift\x18\x08 \x03(\t\x12\x15\n\rdrift_checked\x18\t \x01(\t\x12\x30\n\x05\x62uilt\x18\n \x03(\x0b\x32!.flota.v1.FollowStatus.BuiltEntry\x12\r\n\x05\x61sked\x18\x0b \x01(\x04\x12\x10\n\x08\x61nswered\x18\x0c \x01(\x04\x12\x10\n\x08outdated\x18\r \x01(\x08\x12\x0c\n\x04kept\x18\x0e \x03(\t\x12-\n\tfailed_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0c\x62uild_output\x18\x10 \x03(\t\x12\x11\n\tsuspended\x18\x1e \x01(\x08\x12\x0f\n\x07\x63ontent\x18\x1f \x01(\t\x12:\n\nunfinished\x18  \x03(\x0b\x32&.flota.v1.FollowStatus.UnfinishedEntry\x12;\n\x0brolled_back\x18! \x03(\x0b\x32&.flota.v1.FollowStatus.RolledBackEntry\x12\x13\n\x0b\x61pplies_all\x18\" \x01(\x08\x12\x18\n\x10\x63hecks_variables\x18# \x01(\x08\x12\x43\n\x0funset_variables\x18$ \x03(\x0b\x32*.flota.v1.FollowStatus.UnsetVariablesEntry\x12\x10\n\x08warnings\x18% \x03(\t\x12 \n\x05notes\x18R \x03(\x0b\x32\x11.flota.v1.Finding\x12\r\n\x05mixed\x18& \x03(\t\x12\x18\n\x0fnot_rolled_back\x18\xaa\x01 \x03(\t\x12\x19\n\x10left_rolled_back\x18\xac\x02 \x03(\t\x12\x37\n\x0bpreparation\x18\' \x01(\x0b\x32\".flota.v1.FollowStatus.Preparation\x12\x31\n\x0f\x65nv_file_values\x18\x95\x02 \x01(\x0e\x32\x17.flota.v1.EnvFileValues\x12\x1a\n\x11variables_version\x18\xb3\x01 \x01(\t\x1a\xfd\x02\n\x03Run\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x63ommit\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x11\n\tgoes_back\x18\x04 \x01(\x08\x12\x34\n\x05\x62uilt\x18\x05 \x03(\x0b\x32%.flota.v1.FollowStatus.Run.BuiltEntry\x12\x0c\n\x04kept\x18\x06 \x03(\t\x12\x14\n\x0cundoes_drift\x18\x1e \x01(\x08\x12\x10\n\x08rebuilds\x18\x1f \x01(\x08\x12&\n\x05state\x18\x07 \x01(\x0e\x32\x17.flota.v1.Release.State\x12\x0e\n\x06reason\x18\x08 \x01(\t\x12\x30\n\x11reason_diagnostic\x18\xde\x02 \x01(\x0b\x32\x14.flota.v1.Diagnostic\x12\x19\n\x11refuses_promotion\x18  \x01(\x08\x12\x16\n\x0ehas_failed_job\x18! \x01(\x08\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x81\x02\n\x0bPreparation\x12\x0e\n\x06\x63ommit\x18\x01 \x01(\t\x12\x37\n\x05stage\x18\x02 \x01(\x0e\x32(.flota.v1.FollowStatus.Preparation.Stage\x12\x0c\n\x04node\x18\x03 \x01(\t\"\x9a\x01\n\x05Stage\x12\x15\n\x11STAGE_UNSPECIFIED\x10\x00\x12\x1a\n\x16STAGE_WAITING_TO_FETCH\x10\x01\x12\x12\n\x0eSTAGE_FETCHING\x10\x02\x12\x1a\n\x16STAGE_WAITING_TO_BUILD\x10\x03\x12\x1a\n\x16STAGE_WAITING_FOR_NODE\x10\x04\x12\x12\n\x0eSTAGE_BUILDING\x10\x05\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1aG\n\x0fUnfinishedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.flota.v1.FieldPaths:\x02\x38\x01\x1aG\n\x0fRolledBackEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.flota.v1.FieldPaths:\x02\x38\x01\x1a\x35\n\x13UnsetVariablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xcc\x02\n\rFollowedStack\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\"\n\x04spec\x18\x04 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x1e\n\x05owner\x18\x05 \x01(\x0b\x32\x0f.flota.v1.Owner\x12&\n\x06status\x18\x06 \x01(\x0b\x32\x16.flota.v1.FollowStatus\x12\x16\n\x0e\x61\x63\x63\x65pted_index\x18( \x01(\x04\x12\x45\n\x12replaced_variables\x18) \x01(\x0b\x32).flota.v1.FollowedStack.ReplacedVariables\x1a\x38\n\x11ReplacedVariables\x12\x11\n\toperators\x18\x01 \x03(\t\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x02 \x01(\x0c\"x\n\x12\x46ollowStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x30\n\x0f\x65nv_file_values\x18\x03 \x01(\x0e\x32\x17.flota.v1.EnvFileValues\"=\n\x13\x46ollowStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"$\n\x14UnfollowStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\x15UnfollowStackResponse\"\x1b\n\x19ListFollowedStacksRequest\"E\n\x1aListFollowedStacksResponse\x12\'\n\x06stacks\x18\x01 \x03(\x0b\x32\x17.flota.v1.FollowedStack\" \n\x10SyncStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x11SyncStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"6\n\x13SuspendStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x11\n\tsuspended\x18\x02 \x01(\x08\">\n\x14SuspendStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"\x9d\x01\n\x13StackWebhookRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\t\x12\x12\n\nwebhook_id\x18\x05 \x01(\t\x12\x19\n\x11webhook_timestamp\x18\x06 \x01(\t\x12\x19\n\x11webhook_signature\x18\x07 \x01(\t\"\x16\n\x14StackWebhookResponse\"\xaa\x07\n\x11ReadCommitRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x17\n\x0fgit_credentials\x18\x03 \x01(\x0c\x12\x16\n\x0e\x61ge_identities\x18\x04 \x01(\x0c\x12\x17\n\x0fregistry_logins\x18\x05 \x01(\x0c\x12\x35\n\x05\x62uilt\x18\x06 \x03(\x0b\x32&.flota.v1.ReadCommitRequest.BuiltEntry\x12\x10\n\x08is_admin\x18\x07 \x01(\x08\x12\x14\n\x0cimage_stacks\x18} \x03(\t\x12\x44\n\rshared_images\x18~ \x03(\x0b\x32-.flota.v1.ReadCommitRequest.SharedImagesEntry\x12\x0e\n\x06\x66older\x18\x08 \x01(\t\x12\x16\n\x0eprivate_folder\x18\t \x01(\t\x12\x0e\n\x06socket\x18\n \x01(\t\x12\x16\n\x0evariables_file\x18\x1e \x01(\x0c\x12\x18\n\x10\x63hecks_variables\x18\x1f \x01(\x08\x12\x15\n\rallowed_unset\x18  \x03(\t\x12\x0e\n\x06\x63ommit\x18! \x01(\t\x12\x1d\n\x15keeps_plain_variables\x18\" \x01(\x08\x12+\n\x07storage\x18\xd4\x02 \x01(\x0b\x32\x19.flota.v1.DeployedStorage\x12\r\n\x05pulls\x18# \x01(\x08\x12\x31\n\x0f\x65nv_file_values\x18\x95\x02 \x01(\x0e\x32\x17.flota.v1.EnvFileValues\x12\x1e\n\x05nodes\x18\x96\x01 \x03(\x0b\x32\x0e.flota.v1.Node\x12@\n\nplacements\x18\x97\x01 \x03(\x0b\x32+.flota.v1.ReadCommitRequest.PlacementsEntry\x12$\n\x17\x61\x63\x63\x65pted_variables_file\x18( \x01(\x0cH\x00\x88\x01\x01\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x33\n\x11SharedImagesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x46\n\x0fPlacementsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x05value\x18\x02 \x01(\x0b\x32\x13.flota.v1.Placement:\x02\x38\x01\x42\x1a\n\x18_accepted_variables_fileJ\x06\x08\x98\x01\x10\x99\x01\"\x98\x04\n\x12ReadCommitResponse\x12\x0e\n\x06\x63ommit\x18\x01 \x01(\t\x12\"\n\x05stack\x18\x02 \x01(\x0b\x32\x13.flota.v1.StackSpec\x12\x36\n\x05\x62uilt\x18\x03 \x03(\x0b\x32\'.flota.v1.ReadCommitResponse.BuiltEntry\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x10\n\x08may_pass\x18\x05 \x01(\x08\x12%\n\x05\x66\x61ult\x18\xad\x02 \x01(\x0e\x32\x15.flota.v1.SourceFault\x12\x14\n\x0c\x62uild_output\x18\x06 \x03(\t\x12I\n\x0funset_variables\x18\x1e \x03(\x0b\x32\x30.flota.v1.ReadCommitResponse.UnsetVariablesEntry\x12\x13\n\x0bneeds_build\x18\x1f \x01(\x08\x12\x13\n\x0b\x62\x61se_images\x18  \x03(\t\x12\x16\n\x0ereusable_bytes\x18! \x01(\x04\x12\x1a\n\x11variables_version\x18\xb3\x01 \x01(\t\x12*\n\x07\x65\x66\x66\x65\x63ts\x18( \x01(\x0b\x32\x19.flota.v1.VariableEffects\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x35\n\x13UnsetVariablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xfd\x01\n\x0fVariableEffects\x12\x39\n\x08services\x18\x01 \x03(\x0b\x32\'.flota.v1.VariableEffects.ServicesEntry\x12\x14\n\x0csame_objects\x18\x02 \x03(\t\x1a\x43\n\tOfService\x12\'\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\x0b\x32\x15.flota.v1.ServiceSpec\x12\r\n\x05paths\x18\x02 \x03(\t\x1aT\n\rServicesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x32\n\x05value\x18\x02 \x01(\x0b\x32#.flota.v1.VariableEffects.OfService:\x02\x38\x01\"\xdb\x01\n\x0f\x44\x65ployedStorage\x12\x0f\n\x07volumes\x18\x01 \x03(\t\x12\x39\n\x08services\x18\x02 \x03(\x0b\x32\'.flota.v1.DeployedStorage.ServicesEntry\x1a)\n\x06Mounts\x12\x1f\n\x06mounts\x18\x01 \x03(\x0b\x32\x0f.flota.v1.Mount\x1aQ\n\rServicesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12/\n\x05value\x18\x02 \x01(\x0b\x32 .flota.v1.DeployedStorage.Mounts:\x02\x38\x01*h\n\rEnvFileValues\x12\x1f\n\x1b\x45NV_FILE_VALUES_UNSPECIFIED\x10\x00\x12\x1d\n\x19\x45NV_FILE_VALUES_COMMITTED\x10\x01\x12\x17\n\x13\x45NV_FILE_VALUES_ALL\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -66,82 +67,82 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_VARIABLEEFFECTS_SERVICESENTRY']._serialized_options = b'8\001'
   _globals['_DEPLOYEDSTORAGE_SERVICESENTRY']._loaded_options = None
   _globals['_DEPLOYEDSTORAGE_SERVICESENTRY']._serialized_options = b'8\001'
-  _globals['_ENVFILEVALUES']._serialized_start=5532
-  _globals['_ENVFILEVALUES']._serialized_end=5636
-  _globals['_FOLLOWSPEC']._serialized_start=266
-  _globals['_FOLLOWSPEC']._serialized_end=665
-  _globals['_FOLLOWSPEC_VARIABLESENTRY']._serialized_start=617
-  _globals['_FOLLOWSPEC_VARIABLESENTRY']._serialized_end=665
-  _globals['_FOLLOWSTATUS']._serialized_start=668
-  _globals['_FOLLOWSTATUS']._serialized_end=2490
-  _globals['_FOLLOWSTATUS_RUN']._serialized_start=1652
-  _globals['_FOLLOWSTATUS_RUN']._serialized_end=1983
-  _globals['_FOLLOWSTATUS_RUN_BUILTENTRY']._serialized_start=1939
-  _globals['_FOLLOWSTATUS_RUN_BUILTENTRY']._serialized_end=1983
-  _globals['_FOLLOWSTATUS_PREPARATION']._serialized_start=1986
-  _globals['_FOLLOWSTATUS_PREPARATION']._serialized_end=2243
-  _globals['_FOLLOWSTATUS_PREPARATION_STAGE']._serialized_start=2089
-  _globals['_FOLLOWSTATUS_PREPARATION_STAGE']._serialized_end=2243
-  _globals['_FOLLOWSTATUS_BUILTENTRY']._serialized_start=1939
-  _globals['_FOLLOWSTATUS_BUILTENTRY']._serialized_end=1983
-  _globals['_FOLLOWSTATUS_UNFINISHEDENTRY']._serialized_start=2291
-  _globals['_FOLLOWSTATUS_UNFINISHEDENTRY']._serialized_end=2362
-  _globals['_FOLLOWSTATUS_ROLLEDBACKENTRY']._serialized_start=2364
-  _globals['_FOLLOWSTATUS_ROLLEDBACKENTRY']._serialized_end=2435
-  _globals['_FOLLOWSTATUS_UNSETVARIABLESENTRY']._serialized_start=2437
-  _globals['_FOLLOWSTATUS_UNSETVARIABLESENTRY']._serialized_end=2490
-  _globals['_FOLLOWEDSTACK']._serialized_start=2493
-  _globals['_FOLLOWEDSTACK']._serialized_end=2825
-  _globals['_FOLLOWEDSTACK_REPLACEDVARIABLES']._serialized_start=2769
-  _globals['_FOLLOWEDSTACK_REPLACEDVARIABLES']._serialized_end=2825
-  _globals['_FOLLOWSTACKREQUEST']._serialized_start=2827
-  _globals['_FOLLOWSTACKREQUEST']._serialized_end=2947
-  _globals['_FOLLOWSTACKRESPONSE']._serialized_start=2949
-  _globals['_FOLLOWSTACKRESPONSE']._serialized_end=3010
-  _globals['_UNFOLLOWSTACKREQUEST']._serialized_start=3012
-  _globals['_UNFOLLOWSTACKREQUEST']._serialized_end=3048
-  _globals['_UNFOLLOWSTACKRESPONSE']._serialized_start=3050
-  _globals['_UNFOLLOWSTACKRESPONSE']._serialized_end=3073
-  _globals['_LISTFOLLOWEDSTACKSREQUEST']._serialized_start=3075
-  _globals['_LISTFOLLOWEDSTACKSREQUEST']._serialized_end=3102
-  _globals['_LISTFOLLOWEDSTACKSRESPONSE']._serialized_start=3104
-  _globals['_LISTFOLLOWEDSTACKSRESPONSE']._serialized_end=3173
-  _globals['_SYNCSTACKREQUEST']._serialized_start=3175
-  _globals['_SYNCSTACKREQUEST']._serialized_end=3207
-  _globals['_SYNCSTACKRESPONSE']._serialized_start=3209
-  _globals['_SYNCSTACKRESPONSE']._serialized_end=3268
-  _globals['_SUSPENDSTACKREQUEST']._serialized_start=3270
-  _globals['_SUSPENDSTACKREQUEST']._serialized_end=3324
-  _globals['_SUSPENDSTACKRESPONSE']._serialized_start=3326
-  _globals['_SUSPENDSTACKRESPONSE']._serialized_end=3388
-  _globals['_STACKWEBHOOKREQUEST']._serialized_start=3391
-  _globals['_STACKWEBHOOKREQUEST']._serialized_end=3548
-  _globals['_STACKWEBHOOKRESPONSE']._serialized_start=3550
-  _globals['_STACKWEBHOOKRESPONSE']._serialized_end=3572
-  _globals['_READCOMMITREQUEST']._serialized_start=3575
-  _globals['_READCOMMITREQUEST']._serialized_end=4513
-  _globals['_READCOMMITREQUEST_BUILTENTRY']._serialized_start=1939
-  _globals['_READCOMMITREQUEST_BUILTENTRY']._serialized_end=1983
-  _globals['_READCOMMITREQUEST_SHAREDIMAGESENTRY']._serialized_start=4354
-  _globals['_READCOMMITREQUEST_SHAREDIMAGESENTRY']._serialized_end=4405
-  _globals['_READCOMMITREQUEST_PLACEMENTSENTRY']._serialized_start=4407
-  _globals['_READCOMMITREQUEST_PLACEMENTSENTRY']._serialized_end=4477
-  _globals['_READCOMMITRESPONSE']._serialized_start=4516
-  _globals['_READCOMMITRESPONSE']._serialized_end=5052
-  _globals['_READCOMMITRESPONSE_BUILTENTRY']._serialized_start=1939
-  _globals['_READCOMMITRESPONSE_BUILTENTRY']._serialized_end=1983
-  _globals['_READCOMMITRESPONSE_UNSETVARIABLESENTRY']._serialized_start=2437
-  _globals['_READCOMMITRESPONSE_UNSETVARIABLESENTRY']._serialized_end=2490
-  _globals['_VARIABLEEFFECTS']._serialized_start=5055
-  _globals['_VARIABLEEFFECTS']._serialized_end=5308
-  _globals['_VARIABLEEFFECTS_OFSERVICE']._serialized_start=5155
-  _globals['_VARIABLEEFFECTS_OFSERVICE']._serialized_end=5222
-  _globals['_VARIABLEEFFECTS_SERVICESENTRY']._serialized_start=5224
-  _globals['_VARIABLEEFFECTS_SERVICESENTRY']._serialized_end=5308
-  _globals['_DEPLOYEDSTORAGE']._serialized_start=5311
-  _globals['_DEPLOYEDSTORAGE']._serialized_end=5530
-  _globals['_DEPLOYEDSTORAGE_MOUNTS']._serialized_start=5406
-  _globals['_DEPLOYEDSTORAGE_MOUNTS']._serialized_end=5447
-  _globals['_DEPLOYEDSTORAGE_SERVICESENTRY']._serialized_start=5449
-  _globals['_DEPLOYEDSTORAGE_SERVICESENTRY']._serialized_end=5530
+  _globals['_ENVFILEVALUES']._serialized_start=5661
+  _globals['_ENVFILEVALUES']._serialized_end=5765
+  _globals['_FOLLOWSPEC']._serialized_start=294
+  _globals['_FOLLOWSPEC']._serialized_end=693
+  _globals['_FOLLOWSPEC_VARIABLESENTRY']._serialized_start=645
+  _globals['_FOLLOWSPEC_VARIABLESENTRY']._serialized_end=693
+  _globals['_FOLLOWSTATUS']._serialized_start=696
+  _globals['_FOLLOWSTATUS']._serialized_end=2619
+  _globals['_FOLLOWSTATUS_RUN']._serialized_start=1731
+  _globals['_FOLLOWSTATUS_RUN']._serialized_end=2112
+  _globals['_FOLLOWSTATUS_RUN_BUILTENTRY']._serialized_start=2068
+  _globals['_FOLLOWSTATUS_RUN_BUILTENTRY']._serialized_end=2112
+  _globals['_FOLLOWSTATUS_PREPARATION']._serialized_start=2115
+  _globals['_FOLLOWSTATUS_PREPARATION']._serialized_end=2372
+  _globals['_FOLLOWSTATUS_PREPARATION_STAGE']._serialized_start=2218
+  _globals['_FOLLOWSTATUS_PREPARATION_STAGE']._serialized_end=2372
+  _globals['_FOLLOWSTATUS_BUILTENTRY']._serialized_start=2068
+  _globals['_FOLLOWSTATUS_BUILTENTRY']._serialized_end=2112
+  _globals['_FOLLOWSTATUS_UNFINISHEDENTRY']._serialized_start=2420
+  _globals['_FOLLOWSTATUS_UNFINISHEDENTRY']._serialized_end=2491
+  _globals['_FOLLOWSTATUS_ROLLEDBACKENTRY']._serialized_start=2493
+  _globals['_FOLLOWSTATUS_ROLLEDBACKENTRY']._serialized_end=2564
+  _globals['_FOLLOWSTATUS_UNSETVARIABLESENTRY']._serialized_start=2566
+  _globals['_FOLLOWSTATUS_UNSETVARIABLESENTRY']._serialized_end=2619
+  _globals['_FOLLOWEDSTACK']._serialized_start=2622
+  _globals['_FOLLOWEDSTACK']._serialized_end=2954
+  _globals['_FOLLOWEDSTACK_REPLACEDVARIABLES']._serialized_start=2898
+  _globals['_FOLLOWEDSTACK_REPLACEDVARIABLES']._serialized_end=2954
+  _globals['_FOLLOWSTACKREQUEST']._serialized_start=2956
+  _globals['_FOLLOWSTACKREQUEST']._serialized_end=3076
+  _globals['_FOLLOWSTACKRESPONSE']._serialized_start=3078
+  _globals['_FOLLOWSTACKRESPONSE']._serialized_end=3139
+  _globals['_UNFOLLOWSTACKREQUEST']._serialized_start=3141
+  _globals['_UNFOLLOWSTACKREQUEST']._serialized_end=3177
+  _globals['_UNFOLLOWSTACKRESPONSE']._serialized_start=3179
+  _globals['_UNFOLLOWSTACKRESPONSE']._serialized_end=3202
+  _globals['_LISTFOLLOWEDSTACKSREQUEST']._serialized_start=3204
+  _globals['_LISTFOLLOWEDSTACKSREQUEST']._serialized_end=3231
+  _globals['_LISTFOLLOWEDSTACKSRESPONSE']._serialized_start=3233
+  _globals['_LISTFOLLOWEDSTACKSRESPONSE']._serialized_end=3302
+  _globals['_SYNCSTACKREQUEST']._serialized_start=3304
+  _globals['_SYNCSTACKREQUEST']._serialized_end=3336
+  _globals['_SYNCSTACKRESPONSE']._serialized_start=3338
+  _globals['_SYNCSTACKRESPONSE']._serialized_end=3397
+  _globals['_SUSPENDSTACKREQUEST']._serialized_start=3399
+  _globals['_SUSPENDSTACKREQUEST']._serialized_end=3453
+  _globals['_SUSPENDSTACKRESPONSE']._serialized_start=3455
+  _globals['_SUSPENDSTACKRESPONSE']._serialized_end=3517
+  _globals['_STACKWEBHOOKREQUEST']._serialized_start=3520
+  _globals['_STACKWEBHOOKREQUEST']._serialized_end=3677
+  _globals['_STACKWEBHOOKRESPONSE']._serialized_start=3679
+  _globals['_STACKWEBHOOKRESPONSE']._serialized_end=3701
+  _globals['_READCOMMITREQUEST']._serialized_start=3704
+  _globals['_READCOMMITREQUEST']._serialized_end=4642
+  _globals['_READCOMMITREQUEST_BUILTENTRY']._serialized_start=2068
+  _globals['_READCOMMITREQUEST_BUILTENTRY']._serialized_end=2112
+  _globals['_READCOMMITREQUEST_SHAREDIMAGESENTRY']._serialized_start=4483
+  _globals['_READCOMMITREQUEST_SHAREDIMAGESENTRY']._serialized_end=4534
+  _globals['_READCOMMITREQUEST_PLACEMENTSENTRY']._serialized_start=4536
+  _globals['_READCOMMITREQUEST_PLACEMENTSENTRY']._serialized_end=4606
+  _globals['_READCOMMITRESPONSE']._serialized_start=4645
+  _globals['_READCOMMITRESPONSE']._serialized_end=5181
+  _globals['_READCOMMITRESPONSE_BUILTENTRY']._serialized_start=2068
+  _globals['_READCOMMITRESPONSE_BUILTENTRY']._serialized_end=2112
+  _globals['_READCOMMITRESPONSE_UNSETVARIABLESENTRY']._serialized_start=2566
+  _globals['_READCOMMITRESPONSE_UNSETVARIABLESENTRY']._serialized_end=2619
+  _globals['_VARIABLEEFFECTS']._serialized_start=5184
+  _globals['_VARIABLEEFFECTS']._serialized_end=5437
+  _globals['_VARIABLEEFFECTS_OFSERVICE']._serialized_start=5284
+  _globals['_VARIABLEEFFECTS_OFSERVICE']._serialized_end=5351
+  _globals['_VARIABLEEFFECTS_SERVICESENTRY']._serialized_start=5353
+  _globals['_VARIABLEEFFECTS_SERVICESENTRY']._serialized_end=5437
+  _globals['_DEPLOYEDSTORAGE']._serialized_start=5440
+  _globals['_DEPLOYEDSTORAGE']._serialized_end=5659
+  _globals['_DEPLOYEDSTORAGE_MOUNTS']._serialized_start=5535
+  _globals['_DEPLOYEDSTORAGE_MOUNTS']._serialized_end=5576
+  _globals['_DEPLOYEDSTORAGE_SERVICESENTRY']._serialized_start=5578
+  _globals['_DEPLOYEDSTORAGE_SERVICESENTRY']._serialized_end=5659
 # @@protoc_insertion_point(module_scope)

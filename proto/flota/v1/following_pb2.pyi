@@ -4,6 +4,7 @@ isort:skip_file
 Stacks that follow a git repository, and services that follow an image's tag (docs/reference/git.md)."""
 
 from collections import abc as _abc
+from flota.v1 import diagnostics_pb2 as _diagnostics_pb2
 from flota.v1 import findings_pb2 as _findings_pb2
 from flota.v1 import objects_pb2 as _objects_pb2
 from flota.v1 import releases_pb2 as _releases_pb2
@@ -186,6 +187,7 @@ class FollowStatus(_message.Message):
         REBUILDS_FIELD_NUMBER: _builtins.int
         STATE_FIELD_NUMBER: _builtins.int
         REASON_FIELD_NUMBER: _builtins.int
+        REASON_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
         REFUSES_PROMOTION_FIELD_NUMBER: _builtins.int
         HAS_FAILED_JOB_FIELD_NUMBER: _builtins.int
         id: _builtins.str
@@ -209,6 +211,10 @@ class FollowStatus(_message.Message):
         def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """The stack's services before the commit. A rollback removes none of them."""
 
+        @_builtins.property
+        def reason_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+            """`reason` as a record."""
+
         def __init__(
             self,
             *,
@@ -222,12 +228,13 @@ class FollowStatus(_message.Message):
             rebuilds: _builtins.bool = ...,
             state: _stack_pb2.Release.State.ValueType = ...,
             reason: _builtins.str = ...,
+            reason_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
             refuses_promotion: _builtins.bool = ...,
             has_failed_job: _builtins.bool = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["reason_diagnostic", b"reason_diagnostic"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "has_failed_job", b"has_failed_job", "id", b"id", "kept", b"kept", "reason", b"reason", "rebuilds", b"rebuilds", "refuses_promotion", b"refuses_promotion", "revision", b"revision", "state", b"state", "undoes_drift", b"undoes_drift"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "has_failed_job", b"has_failed_job", "id", b"id", "kept", b"kept", "reason", b"reason", "reason_diagnostic", b"reason_diagnostic", "rebuilds", b"rebuilds", "refuses_promotion", b"refuses_promotion", "revision", b"revision", "state", b"state", "undoes_drift", b"undoes_drift"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -367,6 +374,7 @@ class FollowStatus(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     FAILED_COMMIT_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    FAILURE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     RUN_FIELD_NUMBER: _builtins.int
     DRIFT_FIELD_NUMBER: _builtins.int
     DRIFT_CHECKED_FIELD_NUMBER: _builtins.int
@@ -424,6 +432,10 @@ class FollowStatus(_message.Message):
         """When the repository was last polled successfully. Stored only every ten minutes; list responses have the current
         value.
         """
+
+    @_builtins.property
+    def failure_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`failure` as a record."""
 
     @_builtins.property
     def run(self) -> Global___FollowStatus.Run: ...
@@ -497,6 +509,7 @@ class FollowStatus(_message.Message):
         revision: _builtins.int = ...,
         failed_commit: _builtins.str = ...,
         failure: _builtins.str = ...,
+        failure_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         run: Global___FollowStatus.Run | None = ...,
         drift: _abc.Iterable[_builtins.str] | None = ...,
         drift_checked: _builtins.str = ...,
@@ -523,9 +536,9 @@ class FollowStatus(_message.Message):
         env_file_values: Global___EnvFileValues.ValueType = ...,
         variables_version: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "preparation", b"preparation", "run", b"run"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "failure_diagnostic", b"failure_diagnostic", "looked_at", b"looked_at", "preparation", b"preparation", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "env_file_values", b"env_file_values", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "fault", b"fault", "kept", b"kept", "left_rolled_back", b"left_rolled_back", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "notes", b"notes", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "variables_version", b"variables_version", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "applies_all", b"applies_all", "asked", b"asked", "build_output", b"build_output", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "content", b"content", "drift", b"drift", "drift_checked", b"drift_checked", "env_file_values", b"env_file_values", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "failure_diagnostic", b"failure_diagnostic", "fault", b"fault", "kept", b"kept", "left_rolled_back", b"left_rolled_back", "looked_at", b"looked_at", "mixed", b"mixed", "not_rolled_back", b"not_rolled_back", "notes", b"notes", "outdated", b"outdated", "preparation", b"preparation", "revision", b"revision", "rolled_back", b"rolled_back", "run", b"run", "suspended", b"suspended", "unfinished", b"unfinished", "unset_variables", b"unset_variables", "variables_version", b"variables_version", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ object is never modified in place: a change is a new message with a higher meta.
 """
 
 from collections import abc as _abc
+from flota.v1 import diagnostics_pb2 as _diagnostics_pb2
 from flota.v1 import reboots_pb2 as _reboots_pb2
 from flota.v1 import recovery_pb2 as _recovery_pb2
 from flota.v1 import releases_pb2 as _releases_pb2
@@ -2099,6 +2100,7 @@ class Task(_message.Message):
     ON_TRIAL_FIELD_NUMBER: _builtins.int
     PROVEN_FIELD_NUMBER: _builtins.int
     BLOCKED_BY_FIELD_NUMBER: _builtins.int
+    BLOCKED_BY_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     BLOCKED_SINCE_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
     EVICTED_FIELD_NUMBER: _builtins.int
@@ -2307,6 +2309,10 @@ class Task(_message.Message):
         """When the task last stopped waiting for another task. An update's deadline counts from this time."""
 
     @_builtins.property
+    def blocked_by_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`blocked_by` as a record."""
+
+    @_builtins.property
     def blocked_since(self) -> _timestamp_pb2.Timestamp:
         """When `blocked_by` was set. A drain's wait for a job counts from this time."""
 
@@ -2468,6 +2474,7 @@ class Task(_message.Message):
         on_trial: _builtins.bool = ...,
         proven: _builtins.bool = ...,
         blocked_by: _builtins.str = ...,
+        blocked_by_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         blocked_since: _timestamp_pb2.Timestamp | None = ...,
         moves: _builtins.bool = ...,
         evicted: _builtins.str = ...,
@@ -2516,9 +2523,9 @@ class Task(_message.Message):
         slice_ends: _builtins.bool = ...,
         template_limits: Global___TemplateLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "inherited_volumes", b"inherited_volumes", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_by_diagnostic", b"blocked_by_diagnostic", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "inherited_volumes", b"inherited_volumes", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "obeys_firewall", b"obeys_firewall", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "saved_volumes", b"saved_volumes", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_by_diagnostic", b"blocked_by_diagnostic", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "obeys_firewall", b"obeys_firewall", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "saved_volumes", b"saved_volumes", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3363,6 +3370,7 @@ class VolumeMove(_message.Message):
     BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    ERROR_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
     BEGAN_AT_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
@@ -3397,6 +3405,10 @@ class VolumeMove(_message.Message):
         """Maps the id of each home in the move to its epoch at the source."""
 
     @_builtins.property
+    def error_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`error` as a record."""
+
+    @_builtins.property
     def began_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
@@ -3426,6 +3438,7 @@ class VolumeMove(_message.Message):
         bytes_per_second: _builtins.int = ...,
         size_bytes: _builtins.int = ...,
         error: _builtins.str = ...,
+        error_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         failures: _builtins.int = ...,
         began_at: _timestamp_pb2.Timestamp | None = ...,
         since: _timestamp_pb2.Timestamp | None = ...,
@@ -3436,9 +3449,9 @@ class VolumeMove(_message.Message):
         returning: _builtins.bool = ...,
         is_slow_line: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "ready_at", b"ready_at", "since", b"since", "stopped_at", b"stopped_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "error_diagnostic", b"error_diagnostic", "ready_at", b"ready_at", "since", b"since", "stopped_at", b"stopped_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "bytes_per_second", b"bytes_per_second", "cause", b"cause", "epochs", b"epochs", "error", b"error", "failures", b"failures", "id", b"id", "is_slow_line", b"is_slow_line", "phase", b"phase", "ready_at", b"ready_at", "returning", b"returning", "since", b"since", "size_bytes", b"size_bytes", "source_id", b"source_id", "start_failure", b"start_failure", "stopped", b"stopped", "stopped_at", b"stopped_at", "target_id", b"target_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "bytes_per_second", b"bytes_per_second", "cause", b"cause", "epochs", b"epochs", "error", b"error", "error_diagnostic", b"error_diagnostic", "failures", b"failures", "id", b"id", "is_slow_line", b"is_slow_line", "phase", b"phase", "ready_at", b"ready_at", "returning", b"returning", "since", b"since", "size_bytes", b"size_bytes", "source_id", b"source_id", "start_failure", b"start_failure", "stopped", b"stopped", "stopped_at", b"stopped_at", "target_id", b"target_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3504,6 +3517,7 @@ class VolumeHome(_message.Message):
     MOVE_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     COPY_TROUBLE_FIELD_NUMBER: _builtins.int
+    COPY_TROUBLE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     FULL_NODE_IDS_FIELD_NUMBER: _builtins.int
     FORMER_HOMES_FIELD_NUMBER: _builtins.int
     PROMOTED_FIELD_NUMBER: _builtins.int
@@ -3559,6 +3573,10 @@ class VolumeHome(_message.Message):
         """The complete copies on other nodes, newest first."""
 
     @_builtins.property
+    def copy_trouble_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`copy_trouble` as a record."""
+
+    @_builtins.property
     def full_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes of which `copy_trouble` says that they have no space for a sync cycle. Leaders before 0.10.0 set none."""
 
@@ -3610,6 +3628,7 @@ class VolumeHome(_message.Message):
         move: Global___VolumeMove | None = ...,
         copies: _abc.Iterable[Global___VolumeCopy] | None = ...,
         copy_trouble: _builtins.str = ...,
+        copy_trouble_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         full_node_ids: _abc.Iterable[_builtins.str] | None = ...,
         former_homes: _abc.Iterable[Global___VolumeCopy] | None = ...,
         promoted: Global___VolumeCopy | None = ...,
@@ -3626,9 +3645,9 @@ class VolumeHome(_message.Message):
         copy_test: Global___RestoreTest | None = ...,
         restore: Global___VolumeRestore | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore", "resumed_at", b"resumed_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copy_test", b"copy_test", "copy_trouble_diagnostic", b"copy_trouble_diagnostic", "lineage", b"lineage", "meta", b"meta", "move", b"move", "promoted", b"promoted", "restore", b"restore", "resumed_at", b"resumed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_epoch", b"abandoned_epoch", "are_copies_gone", b"are_copies_gone", "chosen_epoch", b"chosen_epoch", "copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "full_node_ids", b"full_node_ids", "has_newest_state", b"has_newest_state", "hostname", b"hostname", "id", b"id", "later_states", b"later_states", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "replaced_created_at", b"replaced_created_at", "restore", b"restore", "resumed_at", b"resumed_at", "resumed_epoch", b"resumed_epoch", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_epoch", b"abandoned_epoch", "are_copies_gone", b"are_copies_gone", "chosen_epoch", b"chosen_epoch", "copies", b"copies", "copy_test", b"copy_test", "copy_trouble", b"copy_trouble", "copy_trouble_diagnostic", b"copy_trouble_diagnostic", "epoch", b"epoch", "former_homes", b"former_homes", "full_node_ids", b"full_node_ids", "has_newest_state", b"has_newest_state", "hostname", b"hostname", "id", b"id", "later_states", b"later_states", "lineage", b"lineage", "lineage_node_id", b"lineage_node_id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "replaced_created_at", b"replaced_created_at", "restore", b"restore", "resumed_at", b"resumed_at", "resumed_epoch", b"resumed_epoch", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

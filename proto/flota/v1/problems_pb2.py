@@ -28,7 +28,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/problems.proto\x12\x08\x66lota.v1\x1a\x1a\x66lota/v1/diagnostics.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb4\x05\n\x07Problem\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\x12\r\n\x05topic\x18\x04 \x01(\t\x12,\n\x08severity\x18\x05 \x01(\x0e\x32\x1a.flota.v1.Problem.Severity\x12\x0c\n\x04kind\x18\x06 \x01(\t\x12\x0c\n\x04name\x18\x07 \x01(\t\x12\r\n\x05stack\x18\x08 \x01(\t\x12\x0c\n\x04text\x18\t \x01(\t\x12\x0b\n\x03\x66ix\x18\n \x01(\t\x12)\n\x05since\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07pending\x18\x0c \x01(\x08\x12\x0f\n\x07\x65pisode\x18\r \x01(\t\x12\r\n\x05muted\x18\x0e \x01(\x08\x12\x32\n\x0f\x61\x63knowledgement\x18\x0f \x01(\x0b\x32\x19.flota.v1.Acknowledgement\x12\x12\n\nadmin_only\x18\x10 \x01(\x08\x12\r\n\x05\x63\x61use\x18\x11 \x01(\t\x12\x0f\n\x07planned\x18\x12 \x01(\x08\x12)\n\x07outages\x18\x13 \x03(\x0b\x32\x18.flota.v1.Problem.Outage\x12,\n\x08\x63ommands\x18\x1e \x01(\x0b\x32\x1a.flota.v1.Problem.Commands\x12(\n\ndiagnostic\x18\x1f \x01(\x0b\x32\x14.flota.v1.Diagnostic\x1a$\n\x06Outage\x12\r\n\x05start\x18\x01 \x01(\x01\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x01\x1a\x19\n\x08\x43ommands\x12\r\n\x05lines\x18\x01 \x03(\t\"f\n\x08Severity\x12\x18\n\x14SEVERITY_UNSPECIFIED\x10\x00\x12\x13\n\x0fSEVERITY_ADVICE\x10\x01\x12\x14\n\x10SEVERITY_WARNING\x10\x02\x12\x15\n\x11SEVERITY_CRITICAL\x10\x03\"\xdf\x02\n\x0bPastProblem\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x12\n\nproblem_id\x18\x03 \x01(\t\x12\x10\n\x08sequence\x18\x04 \x01(\x04\x12\x0c\n\x04\x63ode\x18\x05 \x01(\t\x12\x0c\n\x04kind\x18\x06 \x01(\t\x12\x0c\n\x04name\x18\x07 \x01(\t\x12\r\n\x05stack\x18\x08 \x01(\t\x12\x12\n\nadmin_only\x18\t \x01(\x08\x12,\n\x08severity\x18\n \x01(\x0e\x32\x1a.flota.v1.Problem.Severity\x12\r\n\x05texts\x18\x0b \x03(\t\x12)\n\x05start\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x03\x65nd\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0boccurrences\x18\x0e \x01(\r\x12\r\n\x05\x63\x61use\x18\x0f \x01(\t\"o\n\x17ListPastProblemsRequest\x12)\n\x05since\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12)\n\x05until\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"C\n\x18ListPastProblemsResponse\x12\'\n\x08problems\x18\x01 \x03(\x0b\x32\x15.flota.v1.PastProblem\"\x86\x01\n\x0f\x41\x63knowledgement\x12\n\n\x02\x62y\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12)\n\x05until\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08severity\x18\x04 \x01(\x0e\x32\x1a.flota.v1.Problem.Severity\"u\n\x1a\x41\x63knowledgeProblemsRequest\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12+\n\x08\x64uration\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06reason\x18\x04 \x01(\t\"B\n\x1b\x41\x63knowledgeProblemsResponse\x12#\n\x08problems\x18\x01 \x03(\x0b\x32\x11.flota.v1.Problemb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/problems.proto\x12\x08\x66lota.v1\x1a\x1a\x66lota/v1/diagnostics.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf6\x05\n\x07Problem\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\x12\r\n\x05topic\x18\x04 \x01(\t\x12,\n\x08severity\x18\x05 \x01(\x0e\x32\x1a.flota.v1.Problem.Severity\x12\x0c\n\x04kind\x18\x06 \x01(\t\x12\x0c\n\x04name\x18\x07 \x01(\t\x12\r\n\x05stack\x18\x08 \x01(\t\x12\x0c\n\x04text\x18\t \x01(\t\x12.\n\x0ftext_diagnostic\x18\xde\x02 \x01(\x0b\x32\x14.flota.v1.Diagnostic\x12\x10\n\x07summary\x18\xdf\x02 \x01(\t\x12\x0b\n\x03\x66ix\x18\n \x01(\t\x12)\n\x05since\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07pending\x18\x0c \x01(\x08\x12\x0f\n\x07\x65pisode\x18\r \x01(\t\x12\r\n\x05muted\x18\x0e \x01(\x08\x12\x32\n\x0f\x61\x63knowledgement\x18\x0f \x01(\x0b\x32\x19.flota.v1.Acknowledgement\x12\x12\n\nadmin_only\x18\x10 \x01(\x08\x12\r\n\x05\x63\x61use\x18\x11 \x01(\t\x12\x0f\n\x07planned\x18\x12 \x01(\x08\x12)\n\x07outages\x18\x13 \x03(\x0b\x32\x18.flota.v1.Problem.Outage\x12,\n\x08\x63ommands\x18\x1e \x01(\x0b\x32\x1a.flota.v1.Problem.Commands\x12(\n\ndiagnostic\x18\x1f \x01(\x0b\x32\x14.flota.v1.Diagnostic\x1a$\n\x06Outage\x12\r\n\x05start\x18\x01 \x01(\x01\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x01\x1a\x19\n\x08\x43ommands\x12\r\n\x05lines\x18\x01 \x03(\t\"f\n\x08Severity\x12\x18\n\x14SEVERITY_UNSPECIFIED\x10\x00\x12\x13\n\x0fSEVERITY_ADVICE\x10\x01\x12\x14\n\x10SEVERITY_WARNING\x10\x02\x12\x15\n\x11SEVERITY_CRITICAL\x10\x03\"\x91\x03\n\x0bPastProblem\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x12\n\nproblem_id\x18\x03 \x01(\t\x12\x10\n\x08sequence\x18\x04 \x01(\x04\x12\x0c\n\x04\x63ode\x18\x05 \x01(\t\x12\x0c\n\x04kind\x18\x06 \x01(\t\x12\x0c\n\x04name\x18\x07 \x01(\t\x12\r\n\x05stack\x18\x08 \x01(\t\x12\x12\n\nadmin_only\x18\t \x01(\x08\x12,\n\x08severity\x18\n \x01(\x0e\x32\x1a.flota.v1.Problem.Severity\x12\r\n\x05texts\x18\x0b \x03(\t\x12\x30\n\x11texts_diagnostics\x18\xde\x02 \x03(\x0b\x32\x14.flota.v1.Diagnostic\x12)\n\x05start\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\'\n\x03\x65nd\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0boccurrences\x18\x0e \x01(\r\x12\r\n\x05\x63\x61use\x18\x0f \x01(\t\"o\n\x17ListPastProblemsRequest\x12)\n\x05since\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12)\n\x05until\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"C\n\x18ListPastProblemsResponse\x12\'\n\x08problems\x18\x01 \x03(\x0b\x32\x15.flota.v1.PastProblem\"\x86\x01\n\x0f\x41\x63knowledgement\x12\n\n\x02\x62y\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12)\n\x05until\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08severity\x18\x04 \x01(\x0e\x32\x1a.flota.v1.Problem.Severity\"u\n\x1a\x41\x63knowledgeProblemsRequest\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12+\n\x08\x64uration\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06reason\x18\x04 \x01(\t\"B\n\x1b\x41\x63knowledgeProblemsResponse\x12#\n\x08problems\x18\x01 \x03(\x0b\x32\x11.flota.v1.Problemb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,23 +36,23 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'flota.v1.problems_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_PROBLEM']._serialized_start=153
-  _globals['_PROBLEM']._serialized_end=845
-  _globals['_PROBLEM_OUTAGE']._serialized_start=678
-  _globals['_PROBLEM_OUTAGE']._serialized_end=714
-  _globals['_PROBLEM_COMMANDS']._serialized_start=716
-  _globals['_PROBLEM_COMMANDS']._serialized_end=741
-  _globals['_PROBLEM_SEVERITY']._serialized_start=743
-  _globals['_PROBLEM_SEVERITY']._serialized_end=845
-  _globals['_PASTPROBLEM']._serialized_start=848
-  _globals['_PASTPROBLEM']._serialized_end=1199
-  _globals['_LISTPASTPROBLEMSREQUEST']._serialized_start=1201
-  _globals['_LISTPASTPROBLEMSREQUEST']._serialized_end=1312
-  _globals['_LISTPASTPROBLEMSRESPONSE']._serialized_start=1314
-  _globals['_LISTPASTPROBLEMSRESPONSE']._serialized_end=1381
-  _globals['_ACKNOWLEDGEMENT']._serialized_start=1384
-  _globals['_ACKNOWLEDGEMENT']._serialized_end=1518
-  _globals['_ACKNOWLEDGEPROBLEMSREQUEST']._serialized_start=1520
-  _globals['_ACKNOWLEDGEPROBLEMSREQUEST']._serialized_end=1637
-  _globals['_ACKNOWLEDGEPROBLEMSRESPONSE']._serialized_start=1639
-  _globals['_ACKNOWLEDGEPROBLEMSRESPONSE']._serialized_end=1705
+  _globals['_PROBLEM']._serialized_end=911
+  _globals['_PROBLEM_OUTAGE']._serialized_start=744
+  _globals['_PROBLEM_OUTAGE']._serialized_end=780
+  _globals['_PROBLEM_COMMANDS']._serialized_start=782
+  _globals['_PROBLEM_COMMANDS']._serialized_end=807
+  _globals['_PROBLEM_SEVERITY']._serialized_start=809
+  _globals['_PROBLEM_SEVERITY']._serialized_end=911
+  _globals['_PASTPROBLEM']._serialized_start=914
+  _globals['_PASTPROBLEM']._serialized_end=1315
+  _globals['_LISTPASTPROBLEMSREQUEST']._serialized_start=1317
+  _globals['_LISTPASTPROBLEMSREQUEST']._serialized_end=1428
+  _globals['_LISTPASTPROBLEMSRESPONSE']._serialized_start=1430
+  _globals['_LISTPASTPROBLEMSRESPONSE']._serialized_end=1497
+  _globals['_ACKNOWLEDGEMENT']._serialized_start=1500
+  _globals['_ACKNOWLEDGEMENT']._serialized_end=1634
+  _globals['_ACKNOWLEDGEPROBLEMSREQUEST']._serialized_start=1636
+  _globals['_ACKNOWLEDGEPROBLEMSREQUEST']._serialized_end=1753
+  _globals['_ACKNOWLEDGEPROBLEMSRESPONSE']._serialized_start=1755
+  _globals['_ACKNOWLEDGEPROBLEMSRESPONSE']._serialized_end=1821
 # @@protoc_insertion_point(module_scope)

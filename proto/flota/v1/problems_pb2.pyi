@@ -103,6 +103,8 @@ class Problem(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
+    TEXT_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
     FIX_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
     PENDING_FIELD_NUMBER: _builtins.int
@@ -129,6 +131,8 @@ class Problem(_message.Message):
     """The stack of that object; empty if it has none."""
     text: _builtins.str
     """One sentence that names the object."""
+    summary: _builtins.str
+    """The beginning of `text`, if the rest is a colon and an error that a client may already show."""
     fix: _builtins.str
     """The command that fixes the problem or, if there is none, shows its cause."""
     pending: _builtins.bool
@@ -145,6 +149,10 @@ class Problem(_message.Message):
     """Nothing has failed: the problem comes from requested work, such as an update. It raises an alarm only if it lasts."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def text_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`text` as a record."""
+
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When a leader first saw it."""
@@ -177,6 +185,8 @@ class Problem(_message.Message):
         name: _builtins.str = ...,
         stack: _builtins.str = ...,
         text: _builtins.str = ...,
+        text_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
+        summary: _builtins.str = ...,
         fix: _builtins.str = ...,
         since: _timestamp_pb2.Timestamp | None = ...,
         pending: _builtins.bool = ...,
@@ -190,9 +200,9 @@ class Problem(_message.Message):
         commands: Global___Problem.Commands | None = ...,
         diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "commands", b"commands", "diagnostic", b"diagnostic", "meta", b"meta", "since", b"since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "commands", b"commands", "diagnostic", b"diagnostic", "meta", b"meta", "since", b"since", "text_diagnostic", b"text_diagnostic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "admin_only", b"admin_only", "cause", b"cause", "code", b"code", "commands", b"commands", "diagnostic", b"diagnostic", "episode", b"episode", "fix", b"fix", "id", b"id", "kind", b"kind", "meta", b"meta", "muted", b"muted", "name", b"name", "outages", b"outages", "pending", b"pending", "planned", b"planned", "severity", b"severity", "since", b"since", "stack", b"stack", "text", b"text", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledgement", b"acknowledgement", "admin_only", b"admin_only", "cause", b"cause", "code", b"code", "commands", b"commands", "diagnostic", b"diagnostic", "episode", b"episode", "fix", b"fix", "id", b"id", "kind", b"kind", "meta", b"meta", "muted", b"muted", "name", b"name", "outages", b"outages", "pending", b"pending", "planned", b"planned", "severity", b"severity", "since", b"since", "stack", b"stack", "summary", b"summary", "text", b"text", "text_diagnostic", b"text_diagnostic", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -215,6 +225,7 @@ class PastProblem(_message.Message):
     ADMIN_ONLY_FIELD_NUMBER: _builtins.int
     SEVERITY_FIELD_NUMBER: _builtins.int
     TEXTS_FIELD_NUMBER: _builtins.int
+    TEXTS_DIAGNOSTICS_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     OCCURRENCES_FIELD_NUMBER: _builtins.int
@@ -242,6 +253,10 @@ class PastProblem(_message.Message):
         """One text for each of the first reasons that the problem named."""
 
     @_builtins.property
+    def texts_diagnostics(self) -> _containers.RepeatedCompositeFieldContainer[_diagnostics_pb2.Diagnostic]:
+        """The records of those `texts` that have steps."""
+
+    @_builtins.property
     def start(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def end(self) -> _timestamp_pb2.Timestamp:
@@ -261,6 +276,7 @@ class PastProblem(_message.Message):
         admin_only: _builtins.bool = ...,
         severity: Global___Problem.Severity.ValueType = ...,
         texts: _abc.Iterable[_builtins.str] | None = ...,
+        texts_diagnostics: _abc.Iterable[_diagnostics_pb2.Diagnostic] | None = ...,
         start: _timestamp_pb2.Timestamp | None = ...,
         end: _timestamp_pb2.Timestamp | None = ...,
         occurrences: _builtins.int = ...,
@@ -268,7 +284,7 @@ class PastProblem(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "meta", b"meta", "start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_only", b"admin_only", "cause", b"cause", "code", b"code", "end", b"end", "id", b"id", "kind", b"kind", "meta", b"meta", "name", b"name", "occurrences", b"occurrences", "problem_id", b"problem_id", "sequence", b"sequence", "severity", b"severity", "stack", b"stack", "start", b"start", "texts", b"texts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin_only", b"admin_only", "cause", b"cause", "code", b"code", "end", b"end", "id", b"id", "kind", b"kind", "meta", b"meta", "name", b"name", "occurrences", b"occurrences", "problem_id", b"problem_id", "sequence", b"sequence", "severity", b"severity", "stack", b"stack", "start", b"start", "texts", b"texts", "texts_diagnostics", b"texts_diagnostics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -23,12 +23,13 @@ _sym_db = _symbol_database.Default()
 
 
 from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
+from flota.v1 import diagnostics_pb2 as flota_dot_v1_dot_diagnostics__pb2
 from flota.v1 import findings_pb2 as flota_dot_v1_dot_findings__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16\x66lota/v1/reboots.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x17\x66lota/v1/findings.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xd8\x05\n\nNodeReboot\x12)\n\x05phase\x18\x01 \x01(\x0e\x32\x1a.flota.v1.NodeReboot.Phase\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x04\x12\x10\n\x08position\x18\x04 \x01(\r\x12\x0f\n\x07\x62oot_id\x18\x05 \x01(\t\x12*\n\x07timeout\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12)\n\x05since\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nunattended\x18\x08 \x01(\x08\x12*\n\x06window\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12;\n\x0cready_before\x18\n \x03(\x0b\x32%.flota.v1.NodeReboot.ReadyBeforeEntry\x12\x12\n\ntasks_left\x18\x0b \x01(\r\x12\x14\n\x0c\x62ooted_index\x18\x0c \x01(\x04\x12.\n\nback_since\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rflag_survived\x18\x0e \x01(\x08\x12\x10\n\x08is_retry\x18\x0f \x01(\x08\x12\x17\n\x0frestores_spread\x18\x10 \x01(\x08\x1a\x32\n\x10ReadyBeforeEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\xb5\x01\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x10\n\x0cPHASE_QUEUED\x10\x01\x12\x12\n\x0ePHASE_CHECKING\x10\x02\x12\x10\n\x0cPHASE_MOVING\x10\x03\x12\x13\n\x0fPHASE_REBOOTING\x10\x04\x12\x13\n\x0fPHASE_RETURNING\x10\x05\x12\x10\n\x0cPHASE_FAILED\x10\x06\x12\x0e\n\nPHASE_DONE\x10\x07\x12\x11\n\rPHASE_SKIPPED\x10\x08\"I\n\x0cRebootWindow\x12\x0c\n\x04\x63ron\x18\x01 \x01(\t\x12+\n\x08\x64uration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"h\n\x12RebootNodesRequest\x12\x10\n\x08node_ids\x18\x01 \x03(\t\x12*\n\x07timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0cskip_refused\x18\x03 \x01(\x08\"\x85\x01\n\x13RebootNodesResponse\x12=\n\x08requests\x18\x01 \x03(\x0b\x32+.flota.v1.RebootNodesResponse.RequestsEntry\x1a/\n\rRequestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"(\n\x14\x43\x61ncelRebootsRequest\x12\x10\n\x08node_ids\x18\x01 \x03(\t\">\n\x15\x43\x61ncelRebootsResponse\x12\x11\n\tcancelled\x18\x01 \x03(\t\x12\x12\n\ncontinuing\x18\x02 \x01(\t\"8\n\x16PlanMaintenanceRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\r\n\x05\x64rain\x18\x02 \x01(\x08\"\x8d\x01\n\x0fMaintenancePlan\x12$\n\x05tasks\x18\x01 \x03(\x0b\x32\x15.flota.v1.PlannedTask\x12\x0e\n\x06quorum\x18\x02 \x01(\t\x12\x0f\n\x07refusal\x18\x03 \x01(\t\x12\r\n\x05waits\x18\x04 \x03(\t\x12$\n\x08\x66indings\x18\x05 \x01(\x0b\x32\x12.flota.v1.Findings\"\xad\x02\n\x0bPlannedTask\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x12\n\nservice_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12.\n\x07outcome\x18\x04 \x01(\x0e\x32\x1d.flota.v1.PlannedTask.Outcome\x12\x0e\n\x06target\x18\x05 \x01(\t\x12\x0f\n\x07volumes\x18\x06 \x03(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x19\n\x11has_no_other_node\x18\x08 \x01(\x08\"o\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x11\n\rOUTCOME_MOVES\x10\x01\x12\x13\n\x0fOUTCOME_NO_ROOM\x10\x02\x12\x10\n\x0cOUTCOME_AWAY\x10\x03\x12\x11\n\rOUTCOME_STOPS\x10\x04\"1\n\rRebootRequest\x12\x0f\n\x07\x62oot_id\x18\x01 \x01(\t\x12\x0f\n\x07request\x18\x02 \x01(\x04\"\x10\n\x0eRebootResponse2S\n\x0bNodeReboots\x12\x44\n\x06Reboot\x12\x17.flota.v1.RebootRequest\x1a\x18.flota.v1.RebootResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16\x66lota/v1/reboots.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x1a\x66lota/v1/diagnostics.proto\x1a\x17\x66lota/v1/findings.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8b\x06\n\nNodeReboot\x12)\n\x05phase\x18\x01 \x01(\x0e\x32\x1a.flota.v1.NodeReboot.Phase\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x31\n\x12message_diagnostic\x18\xde\x02 \x01(\x0b\x32\x14.flota.v1.Diagnostic\x12\x0f\n\x07request\x18\x03 \x01(\x04\x12\x10\n\x08position\x18\x04 \x01(\r\x12\x0f\n\x07\x62oot_id\x18\x05 \x01(\t\x12*\n\x07timeout\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12)\n\x05since\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\nunattended\x18\x08 \x01(\x08\x12*\n\x06window\x18\t \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12;\n\x0cready_before\x18\n \x03(\x0b\x32%.flota.v1.NodeReboot.ReadyBeforeEntry\x12\x12\n\ntasks_left\x18\x0b \x01(\r\x12\x14\n\x0c\x62ooted_index\x18\x0c \x01(\x04\x12.\n\nback_since\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rflag_survived\x18\x0e \x01(\x08\x12\x10\n\x08is_retry\x18\x0f \x01(\x08\x12\x17\n\x0frestores_spread\x18\x10 \x01(\x08\x1a\x32\n\x10ReadyBeforeEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"\xb5\x01\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x10\n\x0cPHASE_QUEUED\x10\x01\x12\x12\n\x0ePHASE_CHECKING\x10\x02\x12\x10\n\x0cPHASE_MOVING\x10\x03\x12\x13\n\x0fPHASE_REBOOTING\x10\x04\x12\x13\n\x0fPHASE_RETURNING\x10\x05\x12\x10\n\x0cPHASE_FAILED\x10\x06\x12\x0e\n\nPHASE_DONE\x10\x07\x12\x11\n\rPHASE_SKIPPED\x10\x08\"I\n\x0cRebootWindow\x12\x0c\n\x04\x63ron\x18\x01 \x01(\t\x12+\n\x08\x64uration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"h\n\x12RebootNodesRequest\x12\x10\n\x08node_ids\x18\x01 \x03(\t\x12*\n\x07timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x14\n\x0cskip_refused\x18\x03 \x01(\x08\"\x85\x01\n\x13RebootNodesResponse\x12=\n\x08requests\x18\x01 \x03(\x0b\x32+.flota.v1.RebootNodesResponse.RequestsEntry\x1a/\n\rRequestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"(\n\x14\x43\x61ncelRebootsRequest\x12\x10\n\x08node_ids\x18\x01 \x03(\t\">\n\x15\x43\x61ncelRebootsResponse\x12\x11\n\tcancelled\x18\x01 \x03(\t\x12\x12\n\ncontinuing\x18\x02 \x01(\t\"8\n\x16PlanMaintenanceRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\r\n\x05\x64rain\x18\x02 \x01(\x08\"\xc0\x01\n\x0fMaintenancePlan\x12$\n\x05tasks\x18\x01 \x03(\x0b\x32\x15.flota.v1.PlannedTask\x12\x0e\n\x06quorum\x18\x02 \x01(\t\x12\x0f\n\x07refusal\x18\x03 \x01(\t\x12\x31\n\x12refusal_diagnostic\x18\xde\x02 \x01(\x0b\x32\x14.flota.v1.Diagnostic\x12\r\n\x05waits\x18\x04 \x03(\t\x12$\n\x08\x66indings\x18\x05 \x01(\x0b\x32\x12.flota.v1.Findings\"\xdf\x02\n\x0bPlannedTask\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x12\n\nservice_id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12.\n\x07outcome\x18\x04 \x01(\x0e\x32\x1d.flota.v1.PlannedTask.Outcome\x12\x0e\n\x06target\x18\x05 \x01(\t\x12\x0f\n\x07volumes\x18\x06 \x03(\t\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x30\n\x11reason_diagnostic\x18\xde\x02 \x01(\x0b\x32\x14.flota.v1.Diagnostic\x12\x19\n\x11has_no_other_node\x18\x08 \x01(\x08\"o\n\x07Outcome\x12\x17\n\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x11\n\rOUTCOME_MOVES\x10\x01\x12\x13\n\x0fOUTCOME_NO_ROOM\x10\x02\x12\x10\n\x0cOUTCOME_AWAY\x10\x03\x12\x11\n\rOUTCOME_STOPS\x10\x04\"1\n\rRebootRequest\x12\x0f\n\x07\x62oot_id\x18\x01 \x01(\t\x12\x0f\n\x07request\x18\x02 \x01(\x04\"\x10\n\x0eRebootResponse2S\n\x0bNodeReboots\x12\x44\n\x06Reboot\x12\x17.flota.v1.RebootRequest\x1a\x18.flota.v1.RebootResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,36 +42,36 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REBOOTNODESRESPONSE_REQUESTSENTRY']._serialized_options = b'8\001'
   _globals['_NODEREBOOTS'].methods_by_name['Reboot']._loaded_options = None
   _globals['_NODEREBOOTS'].methods_by_name['Reboot']._serialized_options = b'\212\311\030\003\n\001\001'
-  _globals['_NODEREBOOT']._serialized_start=148
-  _globals['_NODEREBOOT']._serialized_end=876
-  _globals['_NODEREBOOT_READYBEFOREENTRY']._serialized_start=642
-  _globals['_NODEREBOOT_READYBEFOREENTRY']._serialized_end=692
-  _globals['_NODEREBOOT_PHASE']._serialized_start=695
-  _globals['_NODEREBOOT_PHASE']._serialized_end=876
-  _globals['_REBOOTWINDOW']._serialized_start=878
-  _globals['_REBOOTWINDOW']._serialized_end=951
-  _globals['_REBOOTNODESREQUEST']._serialized_start=953
-  _globals['_REBOOTNODESREQUEST']._serialized_end=1057
-  _globals['_REBOOTNODESRESPONSE']._serialized_start=1060
-  _globals['_REBOOTNODESRESPONSE']._serialized_end=1193
-  _globals['_REBOOTNODESRESPONSE_REQUESTSENTRY']._serialized_start=1146
-  _globals['_REBOOTNODESRESPONSE_REQUESTSENTRY']._serialized_end=1193
-  _globals['_CANCELREBOOTSREQUEST']._serialized_start=1195
-  _globals['_CANCELREBOOTSREQUEST']._serialized_end=1235
-  _globals['_CANCELREBOOTSRESPONSE']._serialized_start=1237
-  _globals['_CANCELREBOOTSRESPONSE']._serialized_end=1299
-  _globals['_PLANMAINTENANCEREQUEST']._serialized_start=1301
-  _globals['_PLANMAINTENANCEREQUEST']._serialized_end=1357
-  _globals['_MAINTENANCEPLAN']._serialized_start=1360
-  _globals['_MAINTENANCEPLAN']._serialized_end=1501
-  _globals['_PLANNEDTASK']._serialized_start=1504
-  _globals['_PLANNEDTASK']._serialized_end=1805
-  _globals['_PLANNEDTASK_OUTCOME']._serialized_start=1694
-  _globals['_PLANNEDTASK_OUTCOME']._serialized_end=1805
-  _globals['_REBOOTREQUEST']._serialized_start=1807
-  _globals['_REBOOTREQUEST']._serialized_end=1856
-  _globals['_REBOOTRESPONSE']._serialized_start=1858
-  _globals['_REBOOTRESPONSE']._serialized_end=1874
-  _globals['_NODEREBOOTS']._serialized_start=1876
-  _globals['_NODEREBOOTS']._serialized_end=1959
+  _globals['_NODEREBOOT']._serialized_start=176
+  _globals['_NODEREBOOT']._serialized_end=955
+  _globals['_NODEREBOOT_READYBEFOREENTRY']._serialized_start=721
+  _globals['_NODEREBOOT_READYBEFOREENTRY']._serialized_end=771
+  _globals['_NODEREBOOT_PHASE']._serialized_start=774
+  _globals['_NODEREBOOT_PHASE']._serialized_end=955
+  _globals['_REBOOTWINDOW']._serialized_start=957
+  _globals['_REBOOTWINDOW']._serialized_end=1030
+  _globals['_REBOOTNODESREQUEST']._serialized_start=1032
+  _globals['_REBOOTNODESREQUEST']._serialized_end=1136
+  _globals['_REBOOTNODESRESPONSE']._serialized_start=1139
+  _globals['_REBOOTNODESRESPONSE']._serialized_end=1272
+  _globals['_REBOOTNODESRESPONSE_REQUESTSENTRY']._serialized_start=1225
+  _globals['_REBOOTNODESRESPONSE_REQUESTSENTRY']._serialized_end=1272
+  _globals['_CANCELREBOOTSREQUEST']._serialized_start=1274
+  _globals['_CANCELREBOOTSREQUEST']._serialized_end=1314
+  _globals['_CANCELREBOOTSRESPONSE']._serialized_start=1316
+  _globals['_CANCELREBOOTSRESPONSE']._serialized_end=1378
+  _globals['_PLANMAINTENANCEREQUEST']._serialized_start=1380
+  _globals['_PLANMAINTENANCEREQUEST']._serialized_end=1436
+  _globals['_MAINTENANCEPLAN']._serialized_start=1439
+  _globals['_MAINTENANCEPLAN']._serialized_end=1631
+  _globals['_PLANNEDTASK']._serialized_start=1634
+  _globals['_PLANNEDTASK']._serialized_end=1985
+  _globals['_PLANNEDTASK_OUTCOME']._serialized_start=1874
+  _globals['_PLANNEDTASK_OUTCOME']._serialized_end=1985
+  _globals['_REBOOTREQUEST']._serialized_start=1987
+  _globals['_REBOOTREQUEST']._serialized_end=2036
+  _globals['_REBOOTRESPONSE']._serialized_start=2038
+  _globals['_REBOOTRESPONSE']._serialized_end=2054
+  _globals['_NODEREBOOTS']._serialized_start=2056
+  _globals['_NODEREBOOTS']._serialized_end=2139
 # @@protoc_insertion_point(module_scope)

@@ -4,6 +4,7 @@ isort:skip_file
 Rolling reboots, and dry runs of a reboot or a drain (docs/reference/reboots.md)."""
 
 from collections import abc as _abc
+from flota.v1 import diagnostics_pb2 as _diagnostics_pb2
 from flota.v1 import findings_pb2 as _findings_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
@@ -93,6 +94,7 @@ class NodeReboot(_message.Message):
 
     PHASE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    MESSAGE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     REQUEST_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     BOOT_ID_FIELD_NUMBER: _builtins.int
@@ -131,6 +133,10 @@ class NodeReboot(_message.Message):
     restores_spread: _builtins.bool
     """The node is back, and the services of `ready_before` move tasks to it where that improves their spread."""
     @_builtins.property
+    def message_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`message` as a record."""
+
+    @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """The timeout of each phase."""
 
@@ -155,6 +161,7 @@ class NodeReboot(_message.Message):
         *,
         phase: Global___NodeReboot.Phase.ValueType = ...,
         message: _builtins.str = ...,
+        message_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         request: _builtins.int = ...,
         position: _builtins.int = ...,
         boot_id: _builtins.str = ...,
@@ -170,9 +177,9 @@ class NodeReboot(_message.Message):
         is_retry: _builtins.bool = ...,
         restores_spread: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "since", b"since", "timeout", b"timeout", "window", b"window"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "message_diagnostic", b"message_diagnostic", "since", b"since", "timeout", b"timeout", "window", b"window"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "boot_id", b"boot_id", "booted_index", b"booted_index", "flag_survived", b"flag_survived", "is_retry", b"is_retry", "message", b"message", "phase", b"phase", "position", b"position", "ready_before", b"ready_before", "request", b"request", "restores_spread", b"restores_spread", "since", b"since", "tasks_left", b"tasks_left", "timeout", b"timeout", "unattended", b"unattended", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["back_since", b"back_since", "boot_id", b"boot_id", "booted_index", b"booted_index", "flag_survived", b"flag_survived", "is_retry", b"is_retry", "message", b"message", "message_diagnostic", b"message_diagnostic", "phase", b"phase", "position", b"position", "ready_before", b"ready_before", "request", b"request", "restores_spread", b"restores_spread", "since", b"since", "tasks_left", b"tasks_left", "timeout", b"timeout", "unattended", b"unattended", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -360,6 +367,7 @@ class MaintenancePlan(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     QUORUM_FIELD_NUMBER: _builtins.int
     REFUSAL_FIELD_NUMBER: _builtins.int
+    REFUSAL_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     WAITS_FIELD_NUMBER: _builtins.int
     FINDINGS_FIELD_NUMBER: _builtins.int
     quorum: _builtins.str
@@ -368,6 +376,10 @@ class MaintenancePlan(_message.Message):
     """Why the node cannot be rebooted; empty = it can."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlannedTask]: ...
+    @_builtins.property
+    def refusal_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`refusal` as a record."""
+
     @_builtins.property
     def waits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The conditions that would delay a reboot."""
@@ -382,12 +394,13 @@ class MaintenancePlan(_message.Message):
         tasks: _abc.Iterable[Global___PlannedTask] | None = ...,
         quorum: _builtins.str = ...,
         refusal: _builtins.str = ...,
+        refusal_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         waits: _abc.Iterable[_builtins.str] | None = ...,
         findings: _findings_pb2.Findings | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "refusal_diagnostic", b"refusal_diagnostic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "quorum", b"quorum", "refusal", b"refusal", "tasks", b"tasks", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "quorum", b"quorum", "refusal", b"refusal", "refusal_diagnostic", b"refusal_diagnostic", "tasks", b"tasks", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -431,6 +444,7 @@ class PlannedTask(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    REASON_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     HAS_NO_OTHER_NODE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     service_id: _builtins.str
@@ -447,6 +461,10 @@ class PlannedTask(_message.Message):
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The volumes that move with the task, or that tie it to the node."""
 
+    @_builtins.property
+    def reason_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`reason` as a record."""
+
     def __init__(
         self,
         *,
@@ -457,11 +475,12 @@ class PlannedTask(_message.Message):
         target: _builtins.str = ...,
         volumes: _abc.Iterable[_builtins.str] | None = ...,
         reason: _builtins.str = ...,
+        reason_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         has_no_other_node: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reason_diagnostic", b"reason_diagnostic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_no_other_node", b"has_no_other_node", "name", b"name", "outcome", b"outcome", "reason", b"reason", "service_id", b"service_id", "target", b"target", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_no_other_node", b"has_no_other_node", "name", b"name", "outcome", b"outcome", "reason", b"reason", "reason_diagnostic", b"reason_diagnostic", "service_id", b"service_id", "target", b"target", "task_id", b"task_id", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

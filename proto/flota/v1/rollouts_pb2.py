@@ -22,22 +22,23 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from flota.v1 import diagnostics_pb2 as flota_dot_v1_dot_diagnostics__pb2
 from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/rollouts.proto\x12\x08\x66lota.v1\x1a\x14\x66lota/v1/types.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xcc\x06\n\x07Rollout\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\'\n\x0cspec_version\x18\x03 \x01(\x0b\x32\x11.flota.v1.Version\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\t\x12&\n\x05phase\x18\x05 \x01(\x0e\x32\x17.flota.v1.Rollout.Phase\x12$\n\x04step\x18\x06 \x01(\x0e\x32\x16.flota.v1.Rollout.Step\x12%\n\x05\x63\x61use\x18\x07 \x01(\x0e\x32\x16.flota.v1.RolloutCause\x12\x0f\n\x07message\x18\x08 \x01(\t\x12\x16\n\x0e\x66\x61iled_task_id\x18\t \x01(\t\x12\x0f\n\x07\x64\x65sired\x18\n \x01(\x04\x12\x0f\n\x07updated\x18\x0b \x01(\x04\x12\r\n\x05ready\x18\x0c \x01(\x04\x12\x0f\n\x07skipped\x18\r \x03(\t\x12\x34\n\x10last_progress_at\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07working\x18\x0f \x01(\x08\x12\x31\n\x0e\x65xpected_pause\x18\x10 \x01(\x0b\x32\x19.google.protobuf.Duration\x12-\n\tstable_at\x18\x11 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x30\n\x0csucceeded_at\x18\x12 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x11\x61part_from_update\x18\x1e \x01(\x0b\x32\x11.flota.v1.Rollout\"o\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x15\n\x11PHASE_PROGRESSING\x10\x01\x12\x11\n\rPHASE_BLOCKED\x10\x02\x12\x13\n\x0fPHASE_SUCCEEDED\x10\x03\x12\x10\n\x0cPHASE_FAILED\x10\x04\"\x82\x01\n\x04Step\x12\x14\n\x10STEP_UNSPECIFIED\x10\x00\x12\x18\n\x14STEP_RELEASE_COMMAND\x10\x01\x12\x0f\n\x0bSTEP_CANARY\x10\x02\x12\x11\n\rSTEP_REPLICAS\x10\x03\x12\x13\n\x0fSTEP_MONITORING\x10\x04\x12\x11\n\rSTEP_ROLLBACK\x10\x05\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/rollouts.proto\x12\x08\x66lota.v1\x1a\x1a\x66lota/v1/diagnostics.proto\x1a\x14\x66lota/v1/types.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb3\x07\n\x07Rollout\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\'\n\x0cspec_version\x18\x03 \x01(\x0b\x32\x11.flota.v1.Version\x12\x0f\n\x07\x61ttempt\x18\x04 \x01(\t\x12&\n\x05phase\x18\x05 \x01(\x0e\x32\x17.flota.v1.Rollout.Phase\x12$\n\x04step\x18\x06 \x01(\x0e\x32\x16.flota.v1.Rollout.Step\x12%\n\x05\x63\x61use\x18\x07 \x01(\x0e\x32\x16.flota.v1.RolloutCause\x12\x0f\n\x07message\x18\x08 \x01(\t\x12\x31\n\x12message_diagnostic\x18\xde\x02 \x01(\x0b\x32\x14.flota.v1.Diagnostic\x12\x16\n\x0e\x66\x61iled_task_id\x18\t \x01(\t\x12\x0f\n\x07\x64\x65sired\x18\n \x01(\x04\x12\x0f\n\x07updated\x18\x0b \x01(\x04\x12\r\n\x05ready\x18\x0c \x01(\x04\x12\x0f\n\x07skipped\x18\r \x03(\t\x12\x32\n\x13skipped_diagnostics\x18\xdf\x02 \x03(\x0b\x32\x14.flota.v1.Diagnostic\x12\x34\n\x10last_progress_at\x18\x0e \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07working\x18\x0f \x01(\x08\x12\x31\n\x0e\x65xpected_pause\x18\x10 \x01(\x0b\x32\x19.google.protobuf.Duration\x12-\n\tstable_at\x18\x11 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x30\n\x0csucceeded_at\x18\x12 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x11\x61part_from_update\x18\x1e \x01(\x0b\x32\x11.flota.v1.Rollout\"o\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x15\n\x11PHASE_PROGRESSING\x10\x01\x12\x11\n\rPHASE_BLOCKED\x10\x02\x12\x13\n\x0fPHASE_SUCCEEDED\x10\x03\x12\x10\n\x0cPHASE_FAILED\x10\x04\"\x82\x01\n\x04Step\x12\x14\n\x10STEP_UNSPECIFIED\x10\x00\x12\x18\n\x14STEP_RELEASE_COMMAND\x10\x01\x12\x0f\n\x0bSTEP_CANARY\x10\x02\x12\x11\n\rSTEP_REPLICAS\x10\x03\x12\x13\n\x0fSTEP_MONITORING\x10\x04\x12\x11\n\rSTEP_ROLLBACK\x10\x05\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'flota.v1.rollouts_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ROLLOUT']._serialized_start=125
-  _globals['_ROLLOUT']._serialized_end=969
-  _globals['_ROLLOUT_PHASE']._serialized_start=725
-  _globals['_ROLLOUT_PHASE']._serialized_end=836
-  _globals['_ROLLOUT_STEP']._serialized_start=839
-  _globals['_ROLLOUT_STEP']._serialized_end=969
+  _globals['_ROLLOUT']._serialized_start=153
+  _globals['_ROLLOUT']._serialized_end=1100
+  _globals['_ROLLOUT_PHASE']._serialized_start=856
+  _globals['_ROLLOUT_PHASE']._serialized_end=967
+  _globals['_ROLLOUT_STEP']._serialized_start=970
+  _globals['_ROLLOUT_STEP']._serialized_end=1100
 # @@protoc_insertion_point(module_scope)

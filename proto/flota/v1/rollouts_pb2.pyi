@@ -4,6 +4,7 @@ isort:skip_file
 The result of a service's latest change (flota/specs/rollout/status.py)."""
 
 from collections import abc as _abc
+from flota.v1 import diagnostics_pb2 as _diagnostics_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
@@ -84,11 +85,13 @@ class Rollout(_message.Message):
     STEP_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    MESSAGE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     FAILED_TASK_ID_FIELD_NUMBER: _builtins.int
     DESIRED_FIELD_NUMBER: _builtins.int
     UPDATED_FIELD_NUMBER: _builtins.int
     READY_FIELD_NUMBER: _builtins.int
     SKIPPED_FIELD_NUMBER: _builtins.int
+    SKIPPED_DIAGNOSTICS_FIELD_NUMBER: _builtins.int
     LAST_PROGRESS_AT_FIELD_NUMBER: _builtins.int
     WORKING_FIELD_NUMBER: _builtins.int
     EXPECTED_PAUSE_FIELD_NUMBER: _builtins.int
@@ -119,8 +122,16 @@ class Rollout(_message.Message):
         """The spec version that is judged."""
 
     @_builtins.property
+    def message_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`message` as a record."""
+
+    @_builtins.property
     def skipped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For people: what a successful rollout has left out, such as an unreachable node."""
+
+    @_builtins.property
+    def skipped_diagnostics(self) -> _containers.RepeatedCompositeFieldContainer[_diagnostics_pb2.Diagnostic]:
+        """The records of those `skipped` that have steps."""
 
     @_builtins.property
     def last_progress_at(self) -> _timestamp_pb2.Timestamp:
@@ -155,11 +166,13 @@ class Rollout(_message.Message):
         step: Global___Rollout.Step.ValueType = ...,
         cause: _types_pb2.RolloutCause.ValueType = ...,
         message: _builtins.str = ...,
+        message_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         failed_task_id: _builtins.str = ...,
         desired: _builtins.int = ...,
         updated: _builtins.int = ...,
         ready: _builtins.int = ...,
         skipped: _abc.Iterable[_builtins.str] | None = ...,
+        skipped_diagnostics: _abc.Iterable[_diagnostics_pb2.Diagnostic] | None = ...,
         last_progress_at: _timestamp_pb2.Timestamp | None = ...,
         working: _builtins.bool = ...,
         expected_pause: _duration_pb2.Duration | None = ...,
@@ -167,9 +180,9 @@ class Rollout(_message.Message):
         succeeded_at: _timestamp_pb2.Timestamp | None = ...,
         apart_from_update: Global___Rollout | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["apart_from_update", b"apart_from_update", "expected_pause", b"expected_pause", "last_progress_at", b"last_progress_at", "meta", b"meta", "spec_version", b"spec_version", "stable_at", b"stable_at", "succeeded_at", b"succeeded_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["apart_from_update", b"apart_from_update", "expected_pause", b"expected_pause", "last_progress_at", b"last_progress_at", "message_diagnostic", b"message_diagnostic", "meta", b"meta", "spec_version", b"spec_version", "stable_at", b"stable_at", "succeeded_at", b"succeeded_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["apart_from_update", b"apart_from_update", "attempt", b"attempt", "cause", b"cause", "desired", b"desired", "expected_pause", b"expected_pause", "failed_task_id", b"failed_task_id", "id", b"id", "last_progress_at", b"last_progress_at", "message", b"message", "meta", b"meta", "phase", b"phase", "ready", b"ready", "skipped", b"skipped", "spec_version", b"spec_version", "stable_at", b"stable_at", "step", b"step", "succeeded_at", b"succeeded_at", "updated", b"updated", "working", b"working"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apart_from_update", b"apart_from_update", "attempt", b"attempt", "cause", b"cause", "desired", b"desired", "expected_pause", b"expected_pause", "failed_task_id", b"failed_task_id", "id", b"id", "last_progress_at", b"last_progress_at", "message", b"message", "message_diagnostic", b"message_diagnostic", "meta", b"meta", "phase", b"phase", "ready", b"ready", "skipped", b"skipped", "skipped_diagnostics", b"skipped_diagnostics", "spec_version", b"spec_version", "stable_at", b"stable_at", "step", b"step", "succeeded_at", b"succeeded_at", "updated", b"updated", "working", b"working"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -503,11 +503,13 @@ class Release(_message.Message):
     STATE_FIELD_NUMBER: _builtins.int
     ON_FAILURE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    REASON_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     FAILED_SERVICE_ID_FIELD_NUMBER: _builtins.int
     FAILED_UPDATE_MARK_FIELD_NUMBER: _builtins.int
     HAS_FAILED_FIELD_NUMBER: _builtins.int
     ROLLBACK_FAILURE_FIELD_NUMBER: _builtins.int
+    ROLLBACK_FAILURE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     FAILED_DETACHED_FIELD_NUMBER: _builtins.int
     AWAITS_PROMOTION_FIELD_NUMBER: _builtins.int
     REFUSES_PROMOTION_FIELD_NUMBER: _builtins.int
@@ -534,27 +536,37 @@ class Release(_message.Message):
     is_aborted: _builtins.bool
     """A user has asked for the rollback, so the failures that it undoes raise no alarm."""
     @_builtins.property
+    def reason_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`reason` as a record."""
+
+    @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Release.Member]: ...
+    @_builtins.property
+    def rollback_failure_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`rollback_failure` as a record."""
+
     def __init__(
         self,
         *,
         state: Global___Release.State.ValueType = ...,
         on_failure: Global___OnFailure.ValueType = ...,
         reason: _builtins.str = ...,
+        reason_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         members: _abc.Iterable[Global___Release.Member] | None = ...,
         failed_service_id: _builtins.str = ...,
         failed_update_mark: _builtins.str = ...,
         has_failed: _builtins.bool = ...,
         rollback_failure: _builtins.str = ...,
+        rollback_failure_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         failed_detached: _builtins.bool = ...,
         awaits_promotion: _builtins.bool = ...,
         refuses_promotion: _builtins.bool = ...,
         has_failed_job: _builtins.bool = ...,
         is_aborted: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reason_diagnostic", b"reason_diagnostic", "rollback_failure_diagnostic", b"rollback_failure_diagnostic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_promotion", b"awaits_promotion", "failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "has_failed_job", b"has_failed_job", "is_aborted", b"is_aborted", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "refuses_promotion", b"refuses_promotion", "rollback_failure", b"rollback_failure", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_promotion", b"awaits_promotion", "failed_detached", b"failed_detached", "failed_service_id", b"failed_service_id", "failed_update_mark", b"failed_update_mark", "has_failed", b"has_failed", "has_failed_job", b"has_failed_job", "is_aborted", b"is_aborted", "members", b"members", "on_failure", b"on_failure", "reason", b"reason", "reason_diagnostic", b"reason_diagnostic", "refuses_promotion", b"refuses_promotion", "rollback_failure", b"rollback_failure", "rollback_failure_diagnostic", b"rollback_failure_diagnostic", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -622,6 +634,7 @@ class StackRevision(_message.Message):
     UNAPPLIED_FIELD_NUMBER: _builtins.int
     LISTS_UNAPPLIED_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    WARNINGS_DIAGNOSTICS_FIELD_NUMBER: _builtins.int
     LISTS_WARNINGS_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
     stack: _builtins.str
@@ -675,6 +688,10 @@ class StackRevision(_message.Message):
         """As in StackSpec."""
 
     @_builtins.property
+    def warnings_diagnostics(self) -> _containers.RepeatedCompositeFieldContainer[_diagnostics_pb2.Diagnostic]:
+        """The records of those `warnings` that have steps."""
+
+    @_builtins.property
     def compose(self) -> Global___StackSource:
         """Only in a StackChange. It is stored in StoredRevision.compose, because viewers may read the rest."""
 
@@ -697,12 +714,13 @@ class StackRevision(_message.Message):
         unapplied: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         lists_unapplied: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        warnings_diagnostics: _abc.Iterable[_diagnostics_pb2.Diagnostic] | None = ...,
         lists_warnings: _builtins.bool = ...,
         compose: Global___StackSource | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_unapplied", b"lists_unapplied", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "unapplied", b"unapplied", "versions", b"versions", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_unapplied", b"lists_unapplied", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "unapplied", b"unapplied", "versions", b"versions", "warnings", b"warnings", "warnings_diagnostics", b"warnings_diagnostics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -741,6 +759,7 @@ class StoredRevision(_message.Message):
     STACK_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
+    OUTCOME_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     CONTENT_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     COMPOSE_FIELD_NUMBER: _builtins.int
@@ -760,6 +779,10 @@ class StoredRevision(_message.Message):
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
+    def outcome_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`outcome` as a record."""
+
+    @_builtins.property
     def compose(self) -> Global___StackSource:
         """Clients get it only with GetStackRequest.with_source."""
 
@@ -777,15 +800,16 @@ class StoredRevision(_message.Message):
         stack: _builtins.str = ...,
         number: _builtins.int = ...,
         outcome: _builtins.str = ...,
+        outcome_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         content: _builtins.bytes = ...,
         incomplete: _builtins.bool = ...,
         compose: Global___StackSource | None = ...,
         unproven_services: _abc.Iterable[_builtins.str] | None = ...,
         limits_templates: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "meta", b"meta", "outcome_diagnostic", b"outcome_diagnostic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "content", b"content", "id", b"id", "incomplete", b"incomplete", "limits_templates", b"limits_templates", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack", "unproven_services", b"unproven_services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "content", b"content", "id", b"id", "incomplete", b"incomplete", "limits_templates", b"limits_templates", "meta", b"meta", "number", b"number", "outcome", b"outcome", "outcome_diagnostic", b"outcome_diagnostic", "stack", b"stack", "unproven_services", b"unproven_services"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -840,6 +864,7 @@ class StackPlan(_message.Message):
         RESTARTS_FIELD_NUMBER: _builtins.int
         TASKS_FIELD_NUMBER: _builtins.int
         NOTE_FIELD_NUMBER: _builtins.int
+        NOTE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
         kind: _builtins.str
         """service, network, secret, config or stack"""
         name: _builtins.str
@@ -852,6 +877,10 @@ class StackPlan(_message.Message):
         """For a refusal, the reason."""
         @_builtins.property
         def differences(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackPlan.Difference]: ...
+        @_builtins.property
+        def note_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+            """`note` as a record."""
+
         def __init__(
             self,
             *,
@@ -862,10 +891,11 @@ class StackPlan(_message.Message):
             restarts: _builtins.bool = ...,
             tasks: _builtins.int = ...,
             note: _builtins.str = ...,
+            note_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["note_diagnostic", b"note_diagnostic"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "differences", b"differences", "kind", b"kind", "name", b"name", "note", b"note", "restarts", b"restarts", "tasks", b"tasks"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "differences", b"differences", "kind", b"kind", "name", b"name", "note", b"note", "note_diagnostic", b"note_diagnostic", "restarts", b"restarts", "tasks", b"tasks"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -997,6 +1027,7 @@ class StackChange(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    MESSAGE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     COUNTS_AS_FIELD_NUMBER: _builtins.int
     MAY_FAIL_FIELD_NUMBER: _builtins.int
     DEPENDENCIES_FIELD_NUMBER: _builtins.int
@@ -1040,6 +1071,10 @@ class StackChange(_message.Message):
     @_builtins.property
     def config(self) -> _specs_pb2.ConfigSpec: ...
     @_builtins.property
+    def message_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`message` as a record."""
+
+    @_builtins.property
     def dependencies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Dependency]: ...
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1072,6 +1107,7 @@ class StackChange(_message.Message):
         config: _specs_pb2.ConfigSpec | None = ...,
         revision: _builtins.bytes = ...,
         message: _builtins.str = ...,
+        message_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         counts_as: _builtins.str = ...,
         may_fail: _builtins.bool = ...,
         dependencies: _abc.Iterable[_types_pb2.Dependency] | None = ...,
@@ -1084,9 +1120,9 @@ class StackChange(_message.Message):
         fields: Global___FieldPaths | None = ...,
         image_stacks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content", b"content", "fields", b"fields", "network", b"network", "revision", b"revision", "secret", b"secret", "service", b"service"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content", b"content", "fields", b"fields", "message_diagnostic", b"message_diagnostic", "network", b"network", "revision", b"revision", "secret", b"secret", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "barrier", b"barrier", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "fields", b"fields", "goes_back", b"goes_back", "has_run", b"has_run", "image_stacks", b"image_stacks", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "planned_version", b"planned_version", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "service_names", b"service_names", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "barrier", b"barrier", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "fields", b"fields", "goes_back", b"goes_back", "has_run", b"has_run", "image_stacks", b"image_stacks", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "message_diagnostic", b"message_diagnostic", "name", b"name", "network", b"network", "object_id", b"object_id", "planned_version", b"planned_version", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "service_names", b"service_names", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["service", "network", "secret", "config", "revision"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
@@ -1180,6 +1216,7 @@ class StackEvent(_message.Message):
 
     KIND_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int
+    TEXT_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     COUNTS_AS_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     FINDING_FIELD_NUMBER: _builtins.int
@@ -1187,6 +1224,10 @@ class StackEvent(_message.Message):
     text: _builtins.str
     counts_as: _builtins.str
     """As in StackChange."""
+    @_builtins.property
+    def text_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`text` as a record."""
+
     @_builtins.property
     def waits_for(self) -> _containers.MessageMap[_builtins.str, _types_pb2.Dependency]:
         """Services by id. The condition matters only in a wait for dependencies."""
@@ -1200,13 +1241,14 @@ class StackEvent(_message.Message):
         *,
         kind: Global___StackEvent.Kind.ValueType = ...,
         text: _builtins.str = ...,
+        text_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         counts_as: _builtins.str = ...,
         waits_for: _abc.Mapping[_builtins.str, _types_pb2.Dependency] | None = ...,
         finding: _findings_pb2.Finding | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["finding", b"finding"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["finding", b"finding", "text_diagnostic", b"text_diagnostic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts_as", b"counts_as", "finding", b"finding", "kind", b"kind", "text", b"text", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts_as", b"counts_as", "finding", b"finding", "kind", b"kind", "text", b"text", "text_diagnostic", b"text_diagnostic", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1261,6 +1303,7 @@ class StackRun(_message.Message):
     WAITING_FIELD_NUMBER: _builtins.int
     FINISHED_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    FAILURE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     DEPLOYED_FIELD_NUMBER: _builtins.int
     PENDING_SERVICES_FIELD_NUMBER: _builtins.int
@@ -1312,6 +1355,10 @@ class StackRun(_message.Message):
         """The batches that are left, and the number of executed changes in the first of them."""
 
     @_builtins.property
+    def failure_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`failure` as a record."""
+
+    @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackEvent]: ...
     @_builtins.property
     def deployed(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackRun.DeployedService]: ...
@@ -1351,6 +1398,7 @@ class StackRun(_message.Message):
         waiting: _builtins.bool = ...,
         finished: _builtins.bool = ...,
         failure: _builtins.str = ...,
+        failure_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         events: _abc.Iterable[Global___StackEvent] | None = ...,
         deployed: _abc.Iterable[Global___StackRun.DeployedService] | None = ...,
         pending_services: _abc.Iterable[_builtins.str] | None = ...,
@@ -1365,9 +1413,9 @@ class StackRun(_message.Message):
         suppliers: _abc.Iterable[_builtins.str] | None = ...,
         left_rolled_back: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "owner", b"owner", "release", b"release", "stall_timeout", b"stall_timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure_diagnostic", b"failure_diagnostic", "meta", b"meta", "owner", b"owner", "release", b"release", "stall_timeout", b"stall_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "detach", b"detach", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "left_rolled_back", b"left_rolled_back", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "release", b"release", "remedies", b"remedies", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "suppliers", b"suppliers", "unattended", b"unattended", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "detach", b"detach", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "failure_diagnostic", b"failure_diagnostic", "finished", b"finished", "id", b"id", "left_rolled_back", b"left_rolled_back", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "release", b"release", "remedies", b"remedies", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "suppliers", b"suppliers", "unattended", b"unattended", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -782,6 +782,7 @@ class UpdateStatus(_message.Message):
     COMPLETED_AT_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
+    FAILURE_DIAGNOSTIC_FIELD_NUMBER: _builtins.int
     FAILED_TASK_ID_FIELD_NUMBER: _builtins.int
     PAUSED_BY_USER_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
@@ -802,6 +803,10 @@ class UpdateStatus(_message.Message):
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def completed_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def failure_diagnostic(self) -> _diagnostics_pb2.Diagnostic:
+        """`failure` as a record."""
+
     @_builtins.property
     def resumed_at(self) -> _timestamp_pb2.Timestamp:
         """When the update was last resumed, or started or stopped waiting for another service. Deadlines count from this
@@ -824,6 +829,7 @@ class UpdateStatus(_message.Message):
         completed_at: _timestamp_pb2.Timestamp | None = ...,
         message: _builtins.str = ...,
         failure: _builtins.str = ...,
+        failure_diagnostic: _diagnostics_pb2.Diagnostic | None = ...,
         failed_task_id: _builtins.str = ...,
         paused_by_user: _builtins.bool = ...,
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
@@ -831,9 +837,9 @@ class UpdateStatus(_message.Message):
         prefetch: Global___ImagePrefetch | None = ...,
         cause: Global___RolloutCause.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failure_diagnostic", b"failure_diagnostic", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "completed_at", b"completed_at", "failed_task_id", b"failed_task_id", "failure", b"failure", "message", b"message", "paused_by_user", b"paused_by_user", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "completed_at", b"completed_at", "failed_task_id", b"failed_task_id", "failure", b"failure", "failure_diagnostic", b"failure_diagnostic", "message", b"message", "paused_by_user", b"paused_by_user", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -370,7 +370,7 @@ async def test_a_restored_volume_that_is_removed_before_its_first_use_leaves_no_
 async def test_each_printed_command_ends_the_wait_for_a_removed_node(world, machine, remedy):
     await world.remove_node(machine)
     assert "that node was removed" in await state(world)
-    [command] = (command for _, command, _ in world.waits("db")[0].remedies if remedy in command)
+    [command] = (one.command for one in world.waits("db")[0].remedies if remedy in one.command)
     await world.run_command(command)
     assert await state(world) == "runs"
 

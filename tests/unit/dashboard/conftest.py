@@ -10,9 +10,11 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
+from jinja2 import Undefined
 
+from flota.dashboard.access.rights import Rights
 from flota.dashboard.rendering.actions import JOBS
-from flota.dashboard.rendering.pages import CLUSTER
+from flota.dashboard.rendering.pages import CLUSTER, environment
 from flota.dashboard.serving import VISITORS, make_app
 from flota.terminal.session import Session
 from flota.v1.control_pb2 import CreateServiceRequest
@@ -22,6 +24,16 @@ from tests.unit.cli.daemon import Daemon
 from tests.unit.dashboard.forms import Forms, confirmation
 
 NODES = ("w1", "w2")
+
+
+def only_text(value: object) -> object:
+    """Fail a page that prints the repr of a tuple or a message, or a record in the command line's words."""
+    assert isinstance(value, str | int | float | Undefined | Rights), f"a template prints {value!r}"
+    assert not re.search(r"\b(Diagnostic\(text|Step\(words)=", str(value)), f"a template prints {value}"
+    return value
+
+
+environment().finalize = only_text
 
 
 @pytest.fixture

@@ -13,7 +13,8 @@ from flota.dashboard.rendering.actions import Job
 from flota.dashboard.services.addresses import ports_of
 from flota.dashboard.state.cluster import Tables
 from flota.manager.control.maintenance import stop_first
-from flota.specs.messages.diagnostics import offer
+from flota.specs.messages.diagnostics import Diagnostic, mention, offer
+from flota.specs.rollout.port_hints import WAIT_FOR_PORTS
 from flota.specs.stacks.stack_releases import ways_out
 from flota.v1.objects_pb2 import Node, Service, Task
 from tests.unit.cli.stacks import QUICK
@@ -49,13 +50,14 @@ def test_a_command_with_a_button_becomes_that_button() -> None:
 @pytest.mark.parametrize(
     ("stored", "shown"),
     [
-        ("so only `flota secret rm` removes it", "so only the secret's button “Remove” removes it"),
+        ("so only `flota secret rm` removes it", "so only “flota secret rm” removes it"),
+        ("--prune removes it", "--prune removes it"),
         ("first run `flota service stop db`", "first run “flota service stop db”"),
         ("`flota volume promote --node w1 db` goes on", "“flota volume promote --node w1 db” goes on"),
         ("or: flota service update --lost-after 15s db", "or: flota service update --lost-after 15s db"),
     ],
 )
-def test_a_stored_text_names_the_control_that_does_the_same(stored: str, shown: str) -> None:
+def test_a_text_without_a_record_keeps_its_flags_and_commands(stored: str, shown: str) -> None:
     assert for_page(stored) == shown
 
 
@@ -64,12 +66,37 @@ async def test_a_refusal_quotes_the_users_value_unchanged(site: Site) -> None:
     assert "invalid value 'flota stack abort shop'" in html.unescape(await site.post("/plan", name="shop", text=text))
 
 
-@pytest.mark.parametrize(
-    "own", [repr("--prune removes it"), repr("it's --wait-for-ports"), repr("'\" --wait-for-ports")]
-)
+@pytest.mark.parametrize("own", [repr("`a` --wait-for-ports"), repr("it's `a`"), repr("'\" `a`")])
 def test_only_the_words_around_a_quoted_value_change(own: str) -> None:
-    reworded = for_page(f"the node's {own}: --wait-for-ports is the task's")
-    assert reworded == f"the node's {own}: x-flota.wait_for_ports is the task's"
+    reworded = for_page(f"the node's {own}: " + WAIT_FOR_PORTS + " is the task's `b`")
+    assert reworded == f"the node's {own}: x-flota.wait_for_ports is the task's “b”"
+
+
+@pytest.mark.parametrize(
+    ("step", "typed", "shown"),
+    [
+        (mention("secret rm"), "`flota secret rm`", "the secret's button “Remove”"),
+        (mention("volume promote", "a b"), "`flota volume promote 'a b'`", "the volume's button “Promote a copy”"),
+        (mention("volume ls"), "`flota volume ls`", "the list of volumes"),
+        (mention("network rm"), "`flota network rm`", "“flota network rm”"),
+    ],
+)
+def test_a_mentioned_command_becomes_the_name_of_its_control(step: Diagnostic, typed: str, shown: str) -> None:
+    assert (str(step), for_page(step)) == (typed, shown)
+
+
+async def test_the_steps_of_a_failed_update_reach_every_page_that_quotes_it(site: Site) -> None:
+    file = "services: {web: {image: %s, deploy: {update_config: {monitor: 1s}}}}"
+    await site.deploy(file % "web")
+    await site.deploy(file % "once", fails=True)
+    advice = 'set restart: "no" in its Compose file'
+    for path in ("/stacks/shop", "/services/shop_web"):
+        page = html.unescape(await site.shows(path, "in its Compose file"))
+        assert advice in page
+        assert "--restart-condition" not in page, path
+        assert "--update-monitor" not in page, path
+    (service,) = site.cluster.tables.services.values()
+    assert f"{advice}, or --restart-condition none" in service.update_status.failure
 
 
 def test_a_failed_jobs_log_keeps_what_the_program_has_printed() -> None:

@@ -24,4 +24,4 @@ DEVICE = "volume-opt=o=bind,volume-opt=device=/srv/db"
 def test_two_services_write_to_the_same_storage(expected, given):
     assert lost_writers.common_storage(service("postgres", given[0]), given[1]) == expected
     refusal = lost_writers.LostWriters([service("cache", "other"), given[1]]).refusal(service("postgres", given[0]))
-    assert f" {expected}, as does service db," in refusal if expected else not refusal
+    assert f" {expected}, as does service db," in str(refusal) if expected else not refusal

@@ -8,13 +8,14 @@ from typing import Any
 
 from flota.rpc.errors import FlotaError
 from flota.specs.docker_api.go_json import ERROR_ANSWER, read_json
+from flota.specs.messages.diagnostics import offer
 from flota.worker.images.errors import ImageNotFound, PullRefused, RateLimited, RegistryUnavailable, RegistryUnreachable
 
 _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
 # Transient errors of a gateway in front of the registry.
 _TRANSIENT = {408, 500, 502, 503, 504}
 _LONGEST = 300
-_LOGIN_HINT = "credentials: flota login, --with-registry-auth"
+_LOGIN_HINT = "credentials: " + offer("flota login") + ", --with-registry-auth"
 # The distribution registry reports every storage failure as _UNKNOWN_ERROR, with the cause in `detail`. Only a full
 # disk (_FULL) is a permanent failure.
 _UNKNOWN_ERROR, _FULL = "unknown error", "no space left on device"
@@ -64,7 +65,7 @@ class Failures:
         """Return the error for denied access to the image."""
         # Docker Hub and GHCR answer for a missing repository as for a private one.
         doubt = "the image may not exist, or may need " if self._is_pull else ""
-        message = f"registry {self._host} refuses {self._image}: {reason} ({doubt}{_LOGIN_HINT})"
+        message = f"registry {self._host} refuses {self._image}: {reason} ({doubt}" + _LOGIN_HINT + ")"
         return kind(message, reason)
 
     def denial(self, status: int, body: bytes) -> PullRefused:

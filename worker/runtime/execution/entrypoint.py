@@ -157,10 +157,12 @@ def _may_execute(account: Account, file: os.stat_result) -> bool:
     return bool(file.st_mode & (stat.S_IXGRP if file.st_gid in account.groups else stat.S_IXOTH))
 
 
-def _bad(program: str, problem: str, *, is_missing: bool = False, is_certain: bool = True) -> BadProgram:
+def _bad(
+    program: str, problem: str, *, is_missing: bool = False, is_certain: bool = True, code: str = ""
+) -> BadProgram:
     text = f"the program to run, {program!r}, {problem}"
     is_unsplit = is_missing and " " in program.lstrip()
-    message = Diagnostic(text, Reason.UNSPLIT_COMMAND, {"program": program}) if is_unsplit else text
+    message = Diagnostic(text, Reason.UNSPLIT_COMMAND, {"program": program}) if is_unsplit else Diagnostic(text, code)
     return BadProgram(message, problem, is_missing=is_missing, is_certain=is_certain)
 
 
@@ -188,7 +190,7 @@ def _loader(program: str, head: bytes) -> str:
         if _is_registered(program, head) or _is_emulated(head):
             # An emulator has its own rules for finding the loader.
             return ""
-        raise _bad(program, f"is made for {machine}; this node is {here}")
+        raise _bad(program, f"is made for {machine}; this node is {here}", code=Reason.EXPLAINED)
     for kind, offset, size in _segments(head, wide, order):
         if kind == _INTERPRETER and offset + size <= len(head):
             return os.fsdecode(head[offset : offset + size].rstrip(b"\0"))

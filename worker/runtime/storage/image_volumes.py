@@ -15,6 +15,8 @@ from pathlib import Path, PurePosixPath
 
 from flota.base.files.descriptors import Closing
 from flota.base.files.path_checks import exists, is_dir, walk
+from flota.specs.messages.diagnostics import Diagnostic, setting
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.task_states import is_replica
 from flota.specs.volumes.image_volumes import (
     is_disposable,
@@ -119,10 +121,9 @@ def _inherit(container: Container, places: Places) -> dict[str, str]:
             kept[path] = directory
         elif not exists(data):
             if path in left.held and not left.may_start_empty and not (mount and directory.startswith(NAMED)):
-                raise BadContainer(
-                    f"this node no longer has the files of the image's VOLUME {path}; "
-                    "to start without them, give the service its own --lost-after"
-                )
+                loss = Diagnostic(f"this node no longer has the files of the image's VOLUME {path}", Reason.EXPLAINED)
+                lost_after = setting("--lost-after", "x-flota.lost_after")
+                raise BadContainer(loss + "; to start without them, give the service its own " + lost_after)
         elif mount is not None:
             is_free = may_receive(mount) and not _has_entries(places.data(NAMED + mount.source))
             if is_free and not directory.startswith(NAMED):

@@ -19,6 +19,8 @@ from flota.overlay import OverlayError
 from flota.overlay.desired.proxy_protocol import leads_to, proxied
 from flota.overlay.kernel.sock_diag import Reach
 from flota.overlay.tasks.container_config import is_on_host
+from flota.specs.messages.diagnostics import Diagnostic, Wording
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.messages.status_phrases import AWAITS_PORTS, WRONG_ADDRESS
 from flota.specs.networks.listening_ports import (
     LONG_TIMEOUT,
@@ -172,7 +174,7 @@ class PortMonitor:
         yield
         await self._hold(False)
 
-    async def until_listening(self, report: Callable[[str, str], None], *, is_checked: bool) -> None:
+    async def until_listening(self, report: Callable[[str, Wording], None], *, is_checked: bool) -> None:
         """Wait until the task listens as expected, or may start anyway. `report` gets a message and an error."""
         assert self._parts.listeners is not None
         try:
@@ -187,7 +189,7 @@ class PortMonitor:
         await self._hold(False)
         await self._hold_inside(set())
 
-    async def _wait(self, report: Callable[[str, str], None], is_checked: bool) -> None:
+    async def _wait(self, report: Callable[[str, Wording], None], is_checked: bool) -> None:
         now = asyncio.get_running_loop().time
         started = now()
         while True:
@@ -222,7 +224,8 @@ class PortMonitor:
                 self._is_waiting = True
             # The hint about a waiting task depends on a wrong address, so that is reported at once.
             is_error = bool(on_loopback) or waited >= _SLOW_START
-            report(AWAITS_PORTS + named, f"{AWAITS_PORTS}{named}; {state}" if is_error else "")
+            error = Diagnostic(f"{AWAITS_PORTS}{named}; {state}", Reason.EXPLAINED)
+            report(AWAITS_PORTS + named, error if is_error else "")
             await asyncio.sleep(min(max(waited / 10, _MIN_PAUSE), _MAX_PAUSE))
 
     def _has_to_defer(self, task: Task, listening: set[int], missing: set[int]) -> bool:

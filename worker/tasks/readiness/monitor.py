@@ -8,7 +8,8 @@ from typing import Any
 
 from flota.base.background import cancel
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
-from flota.specs.messages.diagnostics import diagnostic_of
+from flota.specs.messages.diagnostics import Diagnostic, Wording, diagnostic_of
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.task_states import is_canary, is_replica
 from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Task
@@ -72,7 +73,7 @@ class ReadinessMonitor:
             return None
         return await self._exit_or(self.listening.until_listening(self._report_wait, is_checked=is_checked))
 
-    def _report_wait(self, message: str, error: str) -> None:
+    def _report_wait(self, message: str, error: Wording) -> None:
         self._observe(STARTING, message, error, cause=self.listening.cause)
 
     @asynccontextmanager
@@ -109,7 +110,8 @@ class ReadinessMonitor:
                 # Report only once, because each new status counts as progress and postpones the rollout's deadline.
                 if not is_reported:
                     status, is_reported = self._status(), True
-                    self._observe(status.state, status.message, f"{error}; {_SPARED}", unready=status.unready)
+                    spared = Diagnostic(f"{error}; {_SPARED}", Reason.EXPLAINED)
+                    self._observe(status.state, status.message, spared, unready=status.unready)
 
     def _spared_for(self) -> float:
         """Return the grace period in seconds before health checks may fail a task that has never been healthy.

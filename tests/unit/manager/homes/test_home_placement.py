@@ -281,9 +281,9 @@ EMPTY_ON_B = node("b", volume(is_empty=True))
 def test_a_waiting_task_names_the_commands_that_end_the_wait(expected, given):
     store, found = store_with(*BACKED_UP, task(""), *given), []
     for wait in homes.waits(store.tasks.get("db@") or task(""), store):
-        found += [wait.cause.name, *(command.removeprefix("flota volume ") for _, command, _ in wait.remedies)]
-        assert all(command in wait.obstacle and command in str(wait.fix) for _, command, _ in wait.remedies)
-        assert "``" not in wait.obstacle
+        found += [wait.cause.name, *(one.command.removeprefix("flota volume ") for one in wait.remedies)]
+        assert all(one.command in str(wait.obstacle) and one.command in str(wait.fix) for one in wait.remedies)
+        assert "``" not in str(wait.obstacle)
     assert found == expected
 
 

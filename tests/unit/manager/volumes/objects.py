@@ -190,4 +190,4 @@ async def refusal_of(call):
 
 def says(text, expected):
     """Whether the text contains the expected words, or is empty if none are expected."""
-    return expected in text if expected else not text
+    return expected in str(text) if expected else not text
