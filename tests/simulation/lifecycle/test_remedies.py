@@ -110,18 +110,13 @@ WITHOUT_ROW = {
     "its job to end, for at most {} minutes (to go on: flota task kill {})",
     "flota service update --force {}",
     "; if it hangs: flota task kill {}",
-    "to suspend them again: flota service stop {}",
-    # These only start a stopped service.
-    "To go on: flota service start {}",
-    "To run it: flota service start {}",
+    "flota service stop {}",
     # This only lets a suspended stack deploy commits again.
     "flota stack resume {}; ",
-    # The table aborts a held release after the deploy's own message.
-    "{}; remove the cause, or run: flota stack abort {}",
     # The user has asked to go back, and these name the command for that.
     "service {} has no unfinished update; to go back: flota service rollback {}",
     "service {} is already rolling back; for another version: flota service rollback --to N {}",
-    "stack {} has no unfinished release; to go back: flota stack rollback {}",
+    "flota stack rollback {}",
 }
 
 
