@@ -110,7 +110,7 @@ class ReadinessMonitor:
                 # Report only once, because each new status counts as progress and postpones the rollout's deadline.
                 if not is_reported:
                     status, is_reported = self._status(), True
-                    spared = Diagnostic(f"{error}; {_SPARED}", Reason.EXPLAINED)
+                    spared = diagnostic_of(error) + Diagnostic(f"; {_SPARED}", Reason.EXPLAINED)
                     self._observe(status.state, status.message, spared, unready=status.unready)
 
     def _spared_for(self) -> float:

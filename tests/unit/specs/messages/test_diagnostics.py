@@ -1,5 +1,7 @@
 """A message keeps its parts on its way to a client, and its output reaches only those who may read it."""
 
+import asyncio
+
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
@@ -11,14 +13,17 @@ from flota.rpc.trailers import forwarded_trailers, trailers_of
 from flota.specs.access.ownership import STACK
 from flota.specs.findings import Finding, grouped
 from flota.specs.messages.diagnostics import Diagnostic, offer, setting
+from flota.specs.messages.error_reasons import Reason
 from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.stacks.hidden_output import without_output
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListTasksResponse
 from flota.v1.objects_pb2 import Cluster
+from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.execution.processes import Completed
 from tests.unit.manager.access.team import VIEWER
-from tests.unit.worker.node import Life, Node, virtual
+from tests.unit.worker.node import Life, Node, task, virtual
+from tests.unit.worker.tasks.support import VOLUME
 from tests.unit.worker.tasks.test_controller import health, task_with
 
 CANARY = "canary-4711"
@@ -73,6 +78,38 @@ async def test_a_manager_of_0_11_0_never_gets_output_in_a_record(level, output):
     assert CANARY not in str(status.diagnostic)
     complete_diagnostic(status, Cluster(feature_level=level))
     assert status.diagnostic.output == diagnostic_of_status(status).output == output
+
+
+@virtual
+async def test_a_spared_writer_has_its_output_only_in_the_field_that_is_masked():
+    writer = task_with(health(interval=1, retries=1))
+    writer.spec.container.mounts.add(**VOLUME)
+    life = Life(Node(health=lambda: Completed(1, CANARY)), writer)
+    await asyncio.sleep(300)
+    status = life.controller.status
+    assert status.error.endswith(f"exit code 1: {CANARY}; it keeps running, as it may be setting up its volume")
+    assert CANARY not in str(status.diagnostic)
+    complete_diagnostic(status, Cluster(feature_level=14))
+    record = diagnostic_of_status(status)
+    assert (record.code, record.output) == (Reason.EXPLAINED, CANARY)
+
+
+@pytest.mark.parametrize(
+    ("error", "has_record"),
+    [
+        (Diagnostic(f"exit code 1: {CANARY}", Reason.EXPLAINED), False),
+        (offer(START) + Diagnostic("; exit code 1", output=CANARY), False),
+        (Diagnostic("exit code 1", output=CANARY) + offer(START, "; run {}"), True),
+        (Diagnostic("exit code 1", Reason.EXPLAINED), True),
+    ],
+)
+@virtual
+async def test_a_worker_sends_no_record_with_output_that_it_cannot_mask(error, has_record):
+    life = Life(Node(failures={"create": [BadContainer(error)]}), task())
+    await life.until("REJECTED")
+    status = life.controller.status
+    assert (status.error, status.HasField("diagnostic")) == (str(error), has_record)
+    assert CANARY not in str(status.diagnostic)
 
 
 def test_an_error_keeps_its_whole_text_and_its_steps_through_a_forwarding_node():
