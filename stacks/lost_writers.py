@@ -10,7 +10,8 @@ from pathlib import PurePosixPath
 
 from flota.specs.messages.diagnostics import Diagnostic, Wording, flag
 from flota.specs.services.task_templates import example_task, expand
-from flota.specs.volumes.writers import bound_device, data_mounts
+from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.host_paths import bound_device
 from flota.stacks.translation.names import IMAGE
 from flota.v1.objects_pb2 import Service
 
@@ -31,7 +32,7 @@ def common_storage(new: Service, lost: Service) -> str:
 
 def _written(service: Service) -> set[str]:
     task = example_task(service, 1)
-    mounts = data_mounts(service.spec.task.container.mounts)
+    mounts = claims_of(service).reusable.written.mounts
     return {expand(source, task, None) for mount in mounts for source in (mount.source, bound_device(mount))} - {
         "",
         "/",

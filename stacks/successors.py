@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Set
 from typing import NamedTuple
 
-from flota.specs.volumes.writers import data_mounts
+from flota.specs.volumes.claims import claims_of
 from flota.stacks import unnamed
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -62,4 +62,4 @@ def _number(port: PortConfig) -> tuple[int, int]:
 
 
 def _sources(spec: ServiceSpec) -> set[str]:
-    return {mount.source for mount in data_mounts(spec.task.container.mounts)}
+    return claims_of(spec).reusable.written.sources

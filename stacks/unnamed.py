@@ -14,8 +14,8 @@ from flota.specs.errors import SpecError
 from flota.specs.networks.policy import inherit_allow
 from flota.specs.rules.service import check_service
 from flota.specs.volumes.backup_rules import mount_of
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.copies import is_copied
-from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import Mount, OnLoss, PortConfig
 
@@ -169,7 +169,7 @@ def _unrelated(ports: list[PortConfig], others: list[PortConfig]) -> list[PortCo
 
 def _successor(mount: Mount, spec: ServiceSpec) -> Mount | None:
     """Return the mount of the same volume in `spec`, or else that of the volume which takes its path."""
-    mounts = lasting_volumes(spec.task.container.mounts)
+    mounts = claims_of(spec).volumes.mounts
     at_path = [other for other in mounts if normpath(other.target) == normpath(mount.target)]
     same_volume = [other for other in (*at_path, *mounts) if other.source == mount.source]
     return next(iter(same_volume + at_path), None)

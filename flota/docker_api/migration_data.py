@@ -16,7 +16,7 @@ from flota.docker_api.docker_swarm import DockerSwarm, Json
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.services.schedules import asks_for_runs
 from flota.specs.services.service_tasks import has_job_mode
-from flota.specs.volumes.writers import data_binds, lasting_volumes
+from flota.specs.volumes.claims import claims_in
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, RestartPolicy
 
@@ -90,9 +90,9 @@ def hold_of(spec: ServiceSpec, service_id: str, source: DockerSwarm, volumes_her
     """Decide whether the copy of a Docker service may start."""
     hold = Hold()
     mounts = spec.task.container.mounts
-    for mount in data_binds(mounts):
+    for mount in claims_in(mounts).binds.written.mounts:
         _hold_for_directory(hold, mount, mount.source, source)
-    for mount in lasting_volumes(mounts):
+    for mount in claims_in(mounts).volumes.mounts:
         if not mount.volume_driver.options:
             _hold_for_volume(hold, mount, source, volumes_here)
         elif not mount.read_only:

@@ -15,7 +15,7 @@ from flota.specs.access.sharing import shared_with
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.stacks.stack_records import RECORD
 from flota.specs.versions import File, full_name, kind_of, owner_of
-from flota.specs.volumes.writers import external_volumes
+from flota.specs.volumes.volume_labels import external_volumes
 from flota.stacks import unnamed
 from flota.stacks.last_deploys import NAMED_SHARING, DockerDeploy, LastDeploys
 from flota.stacks.model import StackState

@@ -24,7 +24,8 @@ from flota.specs.services.service_tasks import is_idle, is_job, task_order
 from flota.specs.services.task_names import splits_of
 from flota.specs.services.task_templates import example_task, expand, slice_ends_in
 from flota.specs.task_states import is_one_off, is_terminal
-from flota.specs.volumes.writers import is_only_writer, is_slot_storage, is_written_storage, written_alone
+from flota.specs.volumes.claims import claims_of, keeps_writes
+from flota.specs.volumes.writers import is_only_writer, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
 from flota.v1.types_pb2 import Mount
 
@@ -50,7 +51,7 @@ def tie_to_slot(tx: Transaction, service: Service, task: Task, slot: str, now: f
     name = service.spec.annotations.name
     if is_job(service):
         raise InvalidArgument(f"service {name} is a job, whose slots do not last: leave out .{slot}")
-    if not any(map(is_written_storage, task.spec.container.mounts)):
+    if not claims_of(task).written:
         raise InvalidArgument(f"service {name} writes to no named volume or bind mount: leave out .{slot}")
     _check_own_storage(service, slot)
     if is_global(service):
@@ -79,7 +80,7 @@ def stop_first(service: str) -> Diagnostic:
 
 def _check_own_storage(service: Service, slot: str) -> None:
     """Refuse while other replicas may write to all of the slot's storage."""
-    mounts = list(filter(is_written_storage, service.spec.task.container.mounts))
+    mounts = claims_of(service).written.mounts
     if is_global(service) or is_idle(service) or any(is_only_writer(service.spec, mount) for mount in mounts):
         return
     name = service.spec.annotations.name
@@ -91,7 +92,7 @@ def _check_own_storage(service: Service, slot: str) -> None:
 
 
 def _is_sole_volume(service: Service, mount: Mount) -> bool:
-    is_volume = mount.type == Mount.TYPE_VOLUME and is_written_storage(mount)
+    is_volume = mount.type == Mount.TYPE_VOLUME and keeps_writes(mount)
     return is_volume and (is_global(service) or is_only_writer(service.spec, mount))
 
 
@@ -102,7 +103,7 @@ def _slot_number(tables: ReadTables, service: Service, slot: str) -> int:
     if not 0 < number <= MAX_TASKS:
         raise InvalidArgument.of("slot", slot, f"a replica's number is needed, as in {name}.1")
     example = example_task(service, number)
-    volumes = (expand(mount.source, example, None) for mount in written_alone(service.spec) if is_slot_storage(mount))
+    volumes = (expand(one.source, example, None) for one in written_alone(service) if one.is_per_slot)
     has_volume = any(homes.own_home(volume, name, tables) is not None for volume in volumes)
     if not tables.tasks.by("slot", (service.id, number)) and not has_volume and number > max(replicas, 1):
         raise NotFound(f"service {name} has no slot {number}: see flota service ps {shell_words(name)}")

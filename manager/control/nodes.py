@@ -25,8 +25,9 @@ from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs import features
 from flota.specs.findings import to_message
 from flota.specs.messages.error_reasons import Reason
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.copies import lease_of
-from flota.specs.volumes.writers import data_binds, is_only_writer, lasting_volumes
+from flota.specs.volumes.writers import is_only_writer
 from flota.v1.control_pb2 import (
     CheckNodeChangeRequest,
     CheckNodeChangeResponse,
@@ -227,9 +228,7 @@ def _check_no_second_writer(node: Node, tasks: Iterable[tuple[Service, Task]], c
     if not (is_restarting(node) or runs_without_daemon(node)):
         return
     for service, task in tasks:
-        mounts = service.spec.task.container.mounts
-        storage = (*lasting_volumes(mounts), *data_binds(mounts))
-        writes_alone = any(is_only_writer(service.spec, mount) for mount in storage)
+        writes_alone = any(is_only_writer(service.spec, mount) for mount in claims_of(service).lasting.mounts)
         is_unique = writes_alone or lost_after(service, cluster) == math.inf
         if task.slot and may_have_started(task) and is_unique and not lease_of(task.spec.container.mounts):
             raise FailedPrecondition(

@@ -36,7 +36,8 @@ from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
-from flota.specs.volumes.writers import is_global, lasting_volumes, written_alone
+from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.writers import is_global, written_alone
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse, ProcessOptions
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
@@ -230,11 +231,11 @@ def _sole_volumes(tx: Transaction, service: Service, task: Task) -> list[str]:
     name, tasks = service.spec.annotations.name, tx.tasks.by("service", service.id)
     has_slots = not is_job(service)
     slot_command = f"`flota run --volumes {shell_words(name)}.{'NODE' if is_global(service.spec) else 'SLOT'} COMMAND`"
-    for mount in lasting_volumes(task.spec.container.mounts):
+    for mount in claims_of(task).volumes.mounts:
         if ".Task.Slot" in mount.source:
             remedy = f"name one, as in {slot_command}" if has_slots else "use exec"
             raise FailedPrecondition(f"each replica of service {name} has its own volume {mount.source}: {remedy}")
-    volumes = [expand(mount.source, task, None) for mount in written_alone(service.spec)]
+    volumes = [expand(mount.source, task, None) for mount in written_alone(service).mounts]
     for volume in volumes:
         if other := one_offs.waits_for(tasks):
             raise FailedPrecondition(f"volume {volume} has one writer at a time: wait for {other}")

@@ -11,7 +11,7 @@ from flota.manager.store import ReadTables
 from flota.specs.access.ownership import STACK
 from flota.specs.services.quorums import declared_quorum
 from flota.specs.services.replicas import has_one_replica
-from flota.specs.volumes.writers import data_binds, written_storage
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Service
 
 # Turns each byte that cannot be part of a name into a space. This is several times faster than a regular expression.
@@ -46,12 +46,12 @@ async def apparent_quorums(services: Iterable[Service], tables: ReadTables) -> l
 
 def _with_own_storage(services: Sequence[Service]) -> list[Service]:
     """Return the services that have a volume to themselves, or a bind mount, which differs from node to node."""
-    writers = Counter(source for service in services for source in written_storage(service.spec))
+    writers = Counter(source for service in services for source in claims_of(service.spec).written.sources)
     return [
         service
         for service in services
-        if data_binds(service.spec.task.container.mounts)
-        or any(writers[source] == 1 for source in written_storage(service.spec))
+        if claims_of(service).binds.written.mounts
+        or any(writers[source] == 1 for source in claims_of(service.spec).written.sources)
     ]
 
 

@@ -20,16 +20,8 @@ from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_replica
 from flota.specs.volumes.backup_rules import mount_of
+from flota.specs.volumes.claims import Kind, claims_in, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
-from flota.specs.volumes.writers import (
-    data_binds,
-    holds_dependencies,
-    is_written_storage,
-    lasting_volumes,
-    may_be_local,
-    written_mounts,
-    written_storage,
-)
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import Mount, TaskState
@@ -83,7 +75,7 @@ def ended_protection(
 
 def released_addresses(before: Service, after: ServiceSpec | None) -> Iterator[Finding]:
     """Describe the stable addresses that a change or a removal gives up, while data that may record them stays."""
-    if not written_storage(before.spec):
+    if not claims_of(before.spec).written:
         return
     # A fixed address comes back with the spec that names it.
     fixed = {attachment.target for attachment in before.spec.task.networks if attachment.addresses}
@@ -115,14 +107,14 @@ def _backup_plans(spec: ServiceSpec) -> dict[tuple[str, str], BackupPlan]:
 def unmounted(tables: ReadTables, before: Service, after: ServiceSpec) -> Iterator[Finding]:
     """Describe the storage that tasks have written to, if it is no longer mounted."""
     kept = after.task.container.mounts
-    for mount in filter(is_written_storage, before.spec.task.container.mounts):
+    for mount in claims_of(before).written.mounts:
         if any(normpath(other.source) == normpath(mount.source) for other in kept):
             continue
         replacement = next((other for other in kept if normpath(other.target) == normpath(mount.target)), None)
         # A change from one volume to another has a finding of its own.
         if replacement is not None and replacement.type == mount.type == Mount.TYPE_VOLUME:
             continue
-        is_data = mount.type == Mount.TYPE_VOLUME or data_binds([mount])
+        is_data = mount.type == Mount.TYPE_VOLUME or claims_in([mount]).lasting
         if is_data and any(task.HasField("running_since") for task in tables.tasks.by("service", before.id)):
             text = f"{mount.source} is no longer mounted, so new tasks start without the data at {mount.target}"
             if replacement is not None and replacement.source:
@@ -136,7 +128,7 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
     if before is None or after is None or after.spec.task.placement == before.spec.task.placement:
         return []
     # The task moves as soon as a selected node can take it, so a taken port or an affinity must not hide the loss.
-    has_data = written_storage(after.spec) or image_volumes.holder_of(after, tables) is not None
+    has_data = claims_of(after.spec).written.sources or image_volumes.holder_of(after, tables) is not None
     if not has_data or not any(placement_selects(after.spec, node) for node in tables.nodes):
         return []
     findings = []
@@ -151,7 +143,7 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
 
 def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -> Iterator[Finding]:
     """Describe the data that a replica writes on its node, and that does not follow it to another one."""
-    hostname, mounts = node_name(node), task.spec.container.mounts
+    hostname = node_name(node)
     if ties := _image_volume_ties(tables, spec, task):
         text = f"it does not start on another node, as its files in {ties[0].what} stay on {hostname}"
         remedy = f"to make them movable, mount a named volume there while {hostname} is active"
@@ -165,21 +157,21 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
     kept = set() if bind_homes.may_leave(spec) else {home.path for home in bind_homes.homes_of(task, tables)}
     waits = f"does not move: unless it is on a network file system, the task waits for {hostname}"
     way_out = "copy it to another node, and name that in a constraint"
-    for mount in written_mounts(lasting_volumes(mounts)):
+    for mount in claims_of(task).volumes.written.mounts:
         name = expand(mount.source, task, node)
         volume = lineages.reported(node, name)
         # A node reports a new volume only with its next heartbeat.
         options = mount.volume_driver.options if volume is None else volume.options
         if expand(options.get("device", ""), task, node) in kept:
             yield Finding(f"volume {name} {waits}", remedy=way_out, key="volumes")
-        elif may_be_local(options):
+        elif volume_kind(options) is Kind.DEVICE:
             yield _loss(
                 f"volume {name} does not move: unless {hidden('device', options['device'])} is shared, {without}",
                 remedy,
             )
         elif name in per_node and volume is not None and not volume.is_empty:
             yield _loss(f"volume {name} does not move, because it has no single writer: {without}", remedy)
-    for path in (expand(mount.source, task, node) for mount in data_binds(mounts)):
+    for path in (expand(mount.source, task, node) for mount in claims_of(task).binds.written.mounts):
         if path in kept:
             yield Finding(f"bind source {path} {waits}", remedy=way_out, key="volumes")
         else:
@@ -200,5 +192,10 @@ def replaced_in_place(task: Task) -> Iterator[Finding]:
 
 def _anonymous_targets(task: Task) -> Iterator[str]:
     for mount in task.spec.container.mounts:
-        if mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or holds_dependencies(mount)):
+        if mount.type == Mount.TYPE_VOLUME and not (mount.source or mount.read_only or _holds_dependencies(mount)):
             yield mount.target
+
+
+def _holds_dependencies(mount: Mount) -> bool:
+    """Whether an anonymous volume only keeps a mount of source code from hiding the image's packages."""
+    return mount.target.rstrip("/").endswith(("/node_modules", "/vendor", "/.venv"))

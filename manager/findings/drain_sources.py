@@ -11,7 +11,7 @@ from flota.manager.homes.preflight.forecast import listed
 from flota.manager.store import ReadTables
 from flota.specs.findings import Finding
 from flota.specs.nodes.node_names import node_name
-from flota.specs.volumes.writers import required_sources
+from flota.specs.volumes.host_paths import required_sources
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, PlannedTask
 

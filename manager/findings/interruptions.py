@@ -11,7 +11,8 @@ from flota.specs.rollout import updates
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.task_states import is_replica
-from flota.specs.volumes.writers import starts_first, written_storage
+from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import PortConfig, TaskState
 
@@ -49,12 +50,12 @@ def _has_clients(service: Service) -> bool:
     spec = service.spec
     if mode_of(spec) != "replicated" or is_job(service) or spec.stopped:
         return False
-    return bool(spec.routes or spec.endpoint.ports or written_storage(spec))
+    return bool(spec.routes or spec.endpoint.ports or claims_of(spec).written)
 
 
 def _only_task(tables: ReadTables, service: Service) -> Finding:
     spec = service.spec
-    has_data = written_storage(spec) or paths_at_risk(holder_of(service, tables), spec.task)
+    has_data = claims_of(spec).written.sources or paths_at_risk(holder_of(service, tables), spec.task)
     has_host_port = any(port.publish_mode == PortConfig.PUBLISH_MODE_HOST for port in first_ports(spec.endpoint))
     remedy = "" if has_host_port or has_data else "to avoid that, set the update order start-first"
     return Finding(

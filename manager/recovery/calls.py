@@ -26,7 +26,7 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, Unavailable
 from flota.specs.nodes.node_names import node_name
 from flota.specs.recovery import are_mounted_together, awaited_by, is_unfinished
-from flota.specs.volumes.writers import may_be_local
+from flota.specs.volumes.claims import Kind, volume_kind
 from flota.v1 import backups_pb2_grpc
 from flota.v1.backups_pb2 import (
     BackupLocation,
@@ -197,7 +197,7 @@ class RecoveryCalls(backups_pb2_grpc.RecoveriesServicer):
         present = next(one for one in holders[0].description.volumes if one.name == name)
         if present.is_empty:
             raise _nothing_to_keep(name, holders[0], "the volume has no files")
-        if present.options and may_be_local(present.options):
+        if present.options and volume_kind(present.options) is Kind.DEVICE:
             await self._require_files(present, holders[0])
         return holders[0]
 

@@ -13,7 +13,7 @@ from flota.specs.services.image_names import local_references
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job, is_scheduled
 from flota.specs.stacks.reruns import awaited_volumes
-from flota.specs.volumes.writers import is_on_server, lasting_volumes
+from flota.specs.volumes.claims import Kind, claims_of, volume_kind
 from flota.v1.objects_pb2 import Service
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 
@@ -53,9 +53,9 @@ def _awaited(service: Service, recovery: Recovery, missing_images: Collection[st
 
 def _external_effect(service: Service, volumes: list[LostVolume], tables: ReadTables) -> str:
     """Return how running the service in a drill would affect the production swarm or its users, or ""."""
-    mounts = lasting_volumes(service.spec.task.container.mounts)
+    mounts = claims_of(service).volumes.mounts
     if any(one.source == LostVolume.SOURCE_SHARE for one in volumes) or any(
-        is_on_server(mount.volume_driver.options) for mount in mounts
+        volume_kind(mount.volume_driver.options) is Kind.SHARE for mount in mounts
     ):
         return "it mounts a network share"
     networks = filter(None, (tables.networks.get(one.target) for one in service.spec.task.networks))

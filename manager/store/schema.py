@@ -21,9 +21,9 @@ from flota.specs.services.task_templates import example_task, expand
 from flota.specs.syntax.traefik import traefik_labels
 from flota.specs.task_states import is_maintenance, is_terminal, task_name
 from flota.specs.versions import OBJECT
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.specs.volumes.volume_moves import is_moving, is_unfinished
-from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
@@ -211,7 +211,7 @@ def _leases(task: Task) -> Iterable[str]:
 
 def _volumes(service: Service) -> Iterable[str]:
     """Return the names of the service's named volumes, with templates expanded for slot 1."""
-    if not (mounts := lasting_volumes(service.spec.task.container.mounts)):
+    if not (mounts := claims_of(service).volumes.mounts):
         return ()
     task = example_task(service, slot=1)
     return {expand(mount.source, task, None) for mount in mounts}

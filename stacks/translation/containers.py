@@ -10,7 +10,7 @@ from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
-from flota.specs.volumes.writers import bound_device
+from flota.specs.volumes.host_paths import bound_device
 from flota.stacks.compose.canonical.mounts import mount_of
 from flota.stacks.compose.limits import count_templates
 from flota.stacks.compose.tree import Map, SourceLocation

@@ -122,7 +122,7 @@ _WEEK = (
     Bug("a release has no order", "new code without", "starts with code", "manager.controllers.stacks.admission",
         "made = in_release_order(made, plan, live, detach=not needs_verdict)", "made = list(made)"),
     Bug("a volume's writer is rolled back", "downgrades", "starts on files", "manager.controllers.stacks.members",
-        "    if not written_storage(service.spec):\n        return False", "    if True:\n        return False"),
+        "    if not claims_of(service.spec).written:\n        return False", "    if True:\n        return False"),
     Bug("a commit applies the whole file", "starts of a service", "web starts", "stacks.difference",
         "update = self._restored(new, live) if self.restores else self._released(new, live)",
         "update = self._restored(new, live) if self.restores else Update(new, None)"),

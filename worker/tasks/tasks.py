@@ -20,10 +20,10 @@ from flota.specs.networks.listening_ports import (
     reported_ports,
 )
 from flota.specs.task_states import is_sent_as_set_aside, short_name
-from flota.specs.volumes.writers import data_binds, written_mounts
+from flota.specs.volumes.claims import Claims, claims_of
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import ContainerHealth, Mount, OnLoss, TaskState, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, OnLoss, TaskState, TaskStatus
 from flota.worker import metrics
 from flota.worker.runtime.container import ContainerState
 from flota.worker.tasks.adoption import Found
@@ -215,7 +215,7 @@ class Tasks:
         Returns the tasks that survived SIGKILL.
         """
         self._closed = True
-        return await self._end(lambda task: bool(written_mounts(task.spec.container.mounts)))
+        return await self._end(lambda task: bool(claims_of(task).written))
 
     async def _end(self, is_meant: Callable[[Task], bool]) -> list[Task]:
         ending = [self._controllers[task_id] for task_id in self._running]
@@ -277,7 +277,7 @@ class Tasks:
         """
         task = successor.task
         takes_over = task.inherited_volumes.directories and not task.inherited_volumes.starts_beside
-        writes = written_mounts(task.spec.container.mounts) or takes_over
+        writes = claims_of(task).written.mounts or takes_over
         if not task.service_id or not (writes or (task.replaces and not task.on_trial)):
             return None
         for other in self._controllers.values():
@@ -293,12 +293,8 @@ class Tasks:
         return next((other for other in stopping if volumes & self._written_volumes(other.task)), None)
 
     def _written_volumes(self, task: Task) -> set[str]:
-        mounts = as_it_runs(task, self._parts.node).spec.container.mounts if task.spec.container.mounts else ()
-        return {
-            normpath(mount.source)
-            for mount in written_mounts(mounts)
-            if mount.type == Mount.TYPE_VOLUME or data_binds([mount])
-        }
+        claims = claims_of(as_it_runs(task, self._parts.node)) if claims_of(task) else Claims()
+        return set(map(normpath, claims.written.sources))
 
     def _make(self, task: Task, known: Remembered | None) -> Controller:
         known = known or Remembered(task)

@@ -12,7 +12,7 @@ from flota.base import conditions
 from flota.base.conditions import Code
 from flota.overlay import OverlayError
 from flota.specs.services.hooks import steps_of
-from flota.specs.volumes.writers import written_mounts
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask, StopProgress
 from flota.v1.types_pb2 import TaskStatus
@@ -169,7 +169,7 @@ class Teardown:
 
         A process in a hung system call survives SIGKILL, and may still complete a write.
         """
-        written = written_mounts(task.spec.container.mounts)
+        written = claims_of(task).written.mounts
         cause = f"{STUCK}; flota waits for them, because they may write to {written[0].source}" if written else STUCK
         # The timeout lets a replacement start. It applies only to service tasks without writable mounts.
         timeout = KILL_TIMEOUT if task.service_id and not written else None

@@ -18,10 +18,10 @@ from flota.base.files.format_versions import Unreadable, parse_message
 from flota.base.files.path_checks import is_symlink
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import Diagnostic, offer
+from flota.specs.volumes.claims import Kind, volume_kind
 from flota.specs.volumes.lineage import OLDER_THAN_COPY, difference, is_removed
 from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.volume_labels import ANONYMOUS
-from flota.specs.volumes.writers import may_be_local
 from flota.v1 import types_pb2 as types
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import VolumeLineage
@@ -37,7 +37,7 @@ _MAX_REMOVED = 200
 def is_marked(volume: Volume) -> bool:
     """Whether the volume's storage gets a mark. A network share needs none: mount(8) fails if it is missing."""
     is_named = ANONYMOUS not in volume.labels and not isinstance(volume, BrokenVolume)
-    return is_named and (not volume.options or may_be_local(volume.options))
+    return is_named and (not volume.options or volume_kind(volume.options) is Kind.DEVICE)
 
 
 def refusal(name: str, fault: str) -> Diagnostic:

@@ -12,9 +12,10 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.slice_meaning import record_in_backup
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.task_states import is_replica
+from flota.specs.volumes.claims import Kind, volume_kind
 from flota.specs.volumes.lineage import lineage_of
 from flota.specs.volumes.volume_labels import ANONYMOUS
-from flota.specs.volumes.writers import is_on_server, is_only_writer, on_loss
+from flota.specs.volumes.writers import is_only_writer, on_loss
 from flota.terminal.failures import CommandFailed
 from flota.v1.backups_pb2 import BackupRepository, BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
@@ -131,7 +132,7 @@ def lost_volumes(state: State, backed_up: Mapping[str, bool]) -> list[LostVolume
     found = []
     for name in sorted({*holders, *homes, *newer}):
         own, volumes = uses.get(name, []), holders[name]
-        is_share = any(is_on_server(one.options) for one in volumes.values())
+        is_share = any(volume_kind(one.options) is Kind.SHARE for one in volumes.values())
         in_use = [id for id in volumes if any(use.node_id == id for use in own)]
         places = sorted(set(homes[name] or in_use or volumes))[: 1 if is_share else None] or [""]
         for node_id in places:

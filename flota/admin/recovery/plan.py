@@ -35,7 +35,8 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.nodes.node_names import node_name
 from flota.specs.stacks import reruns
 from flota.specs.volumes.backup_states import is_of_former, without_former
-from flota.specs.volumes.writers import data_binds, is_only_writer
+from flota.specs.volumes.claims import claims_in
+from flota.specs.volumes.writers import is_only_writer
 from flota.terminal.failures import CommandFailed
 from flota.terminal.output.backups import described
 from flota.terminal.output.screen import echo
@@ -166,7 +167,9 @@ def _gaps(state: State, recovery: Recovery, catalog: Catalog) -> Iterator[str]:
         if paths := [mount.source for mount in mounts if mount.type == Mount.TYPE_BIND]:
             yield f"service {service.spec.annotations.name} mounts {', '.join(paths)} of its node, which no backup has"
         if paths := [
-            one.source for one in data_binds(mounts) if one.bind_create_source and is_only_writer(service.spec, one)
+            one.source
+            for one in claims_in(mounts).binds.written.mounts
+            if one.bind_create_source and is_only_writer(service.spec, one)
         ]:
             name = service.spec.annotations.name
             yield f"except in a drill, service {name} waits until you restore or create {', '.join(paths)} on a node"

@@ -20,7 +20,7 @@ from flota.client.watch import Selector, View, watch_until
 from flota.specs.access.ownership import STACK
 from flota.specs.networks.network_options import HOST, is_in_lan
 from flota.specs.task_states import is_terminal
-from flota.specs.volumes.writers import lasting_volumes
+from flota.specs.volumes.claims import claims_of
 from flota.stacks.model import Stack
 from flota.terminal.session import Session
 from flota.v1.control_pb2 import ListNetworksRequest
@@ -228,6 +228,6 @@ class ClientWatch:
 def _volumes_of(specs: Iterable[TaskSpec]) -> Iterator[str]:
     """Yield the names of the writable volumes that Docker does not see."""
     for spec in specs:
-        for mount in lasting_volumes(spec.container.mounts):
+        for mount in claims_of(spec).volumes.mounts:
             if not mount.read_only and not mount.volume_driver.options:
                 yield mount.source

@@ -6,7 +6,7 @@ from posixpath import normpath
 from flota.admin.take_over.facts import Facts, Pass, containers_of, key_of
 from flota.admin.take_over.mounts import Data
 from flota.specs.syntax.units import format_size
-from flota.specs.volumes.writers import is_written_storage
+from flota.specs.volumes.claims import claims_of, keeps_writes
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
@@ -21,7 +21,7 @@ def continues_on_data(spec: ServiceSpec, facts: Facts, data: Data) -> bool:
     """Whether the service replaces a container that has run, and gets no volume that it might initialize."""
     ran = {former.id for former in facts.journal.containers if former.was_running} if facts.journal else set()
     has_run = any(container.is_running or container.id in ran for container in containers_of(spec, facts))
-    written = filter(is_written_storage, spec.task.container.mounts)
+    written = claims_of(spec).written.mounts
     return has_run and not any(mount.source in data.new for mount in written)
 
 
@@ -87,6 +87,6 @@ def _has_empty_mount(spec: ServiceSpec, facts: Facts, data: Data) -> bool:
             return True
         path = mount.source if mount.type == Mount.TYPE_BIND else data.copies.get(mount.source)
         size = facts.size_of(path or "")
-        if path and is_written_storage(mount) and size.is_folder and not (size.has_files or size.bytes):
+        if path and keeps_writes(mount) and size.is_folder and not (size.has_files or size.bytes):
             return True
     return False

@@ -8,7 +8,8 @@ from collections.abc import Collection
 from flota.admin.take_over.facts import Facts
 from flota.specs.constraints import node_fits
 from flota.specs.services.replicas import has_one_replica
-from flota.specs.volumes.writers import is_global, may_be_local, placing_binds
+from flota.specs.volumes.claims import Kind, claims_of, volume_kind
+from flota.specs.volumes.writers import is_global
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -18,13 +19,15 @@ def services_to_pin(facts: Facts, volumes: Collection[str]) -> list[ServiceSpec]
     """Return the services to constrain to this node. `volumes` are those that have Docker's data."""
     if not facts.has_other_nodes:
         return []
-    binds = (mount for spec in facts.stack.services for mount in placing_binds(spec.task.container.mounts))
+    binds = (mount for spec in facts.stack.services for mount in claims_of(spec).binds.touched.mounts)
     paths = {mount.source for mount in binds if facts.size_of(mount.source).has_files}
 
     def needs_this_node(spec: ServiceSpec, mount: Mount) -> bool:
         if mount.type == Mount.TYPE_BIND:
             return mount.source in paths
-        return may_be_local(mount.volume_driver.options) or (mount.source in volumes and not has_one_replica(spec))
+        return volume_kind(mount.volume_driver.options) is Kind.DEVICE or (
+            mount.source in volumes and not has_one_replica(spec)
+        )
 
     return [
         spec

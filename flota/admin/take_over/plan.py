@@ -22,7 +22,8 @@ from flota.specs.networks.network_options import HOST
 from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import has_job_mode
 from flota.specs.syntax.units import format_size
-from flota.specs.volumes.writers import data_binds, is_global
+from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.writers import is_global
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.types_pb2 import NodeAvailability, PortConfig, RestartPolicy
 
@@ -170,7 +171,7 @@ def _guarded(plan: Plan) -> dict[str, str]:
     facts = plan.facts
     written = {mount.source for container in facts.own for mount in container.mounts if mount.writes}
     for spec in facts.stack.services:
-        for mount in data_binds(spec.task.container.mounts):
+        for mount in claims_of(spec).binds.written.mounts:
             if mount.source not in written and facts.size_of(mount.source).has_files:
                 guarded.setdefault(mount.source, mount.source)
     return guarded

@@ -10,7 +10,7 @@ from flota.client.stacks.inventory import services_of
 from flota.specs.findings import Finding
 from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes import hand_backs
-from flota.specs.volumes.writers import lasting_volumes
+from flota.specs.volumes.claims import claims_of
 from flota.v1.control_pb2 import ListNodesRequest
 from flota.v1.local_pb2 import ListVolumesRequest
 from flota.v1.types_pb2 import NodeState
@@ -46,7 +46,7 @@ async def check_not_handed_back(session: Session, name: str) -> None:
 
 async def left_in_docker(session: Session, stack: Stack) -> list[Finding]:
     """Return a warning for each new or empty volume of the stack that Docker has. Unreachable nodes are skipped."""
-    mounts = (mount for spec in stack.services for mount in lasting_volumes(spec.task.container.mounts))
+    mounts = (mount for spec in stack.services for mount in claims_of(spec).volumes.mounts)
     names = {mount.source for mount in mounts if not mount.volume_driver.options and "{{" not in mount.source}
     if not names:
         return []

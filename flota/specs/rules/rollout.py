@@ -14,7 +14,8 @@ from flota.specs.rules.names import check_duration
 from flota.specs.services.replicas import cpu_base
 from flota.specs.syntax.rollout import percent_text, steps_text
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
-from flota.specs.volumes.writers import is_only_writer, lasting_volumes, written_alone
+from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.writers import is_only_writer, written_alone
 from flota.v1.releases_pb2 import CanaryConfig
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import OnLoss, PortConfig
@@ -134,9 +135,9 @@ def _volume_of_one(spec: ServiceSpec) -> str:
 
     If the service has had only one replica, such a volume may hold a database that allows only one writer.
     """
-    shared = (one for one in lasting_volumes(spec.task.container.mounts) if not is_only_writer(spec, one))
-    written = (one for one in shared if not (one.read_only or one.volume_driver.options))
-    return next((one.source for one in written if one.volume_on_loss != OnLoss.ON_LOSS_EMPTY), "")
+    shared = (one for one in claims_of(spec).volumes.written.mounts if not is_only_writer(spec, one))
+    local = (one for one in shared if not one.volume_driver.options)
+    return next((one.source for one in local if one.volume_on_loss != OnLoss.ON_LOSS_EMPTY), "")
 
 
 def _check_targets(spec: ServiceSpec) -> None:

@@ -7,7 +7,7 @@ has stopped.
 
 from flota.specs.services.replicas import max_replicas
 from flota.specs.task_states import is_canary, is_release, is_replica
-from flota.specs.volumes.writers import is_on_server, lasting_volumes
+from flota.specs.volumes.claims import Kind, claims_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import Hook, ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -23,9 +23,7 @@ def service_steps(spec: ServiceSpec) -> list[Hook]:
 
 def local_volumes(spec: ServiceSpec) -> list[Mount]:
     """Return the mounts of named volumes that are local to a node."""
-    return [
-        mount for mount in lasting_volumes(spec.task.container.mounts) if not is_on_server(mount.volume_driver.options)
-    ]
+    return [claim.mount for claim in claims_of(spec).volumes if claim.kind is not Kind.SHARE]
 
 
 def runs_service_steps_in_task(spec: ServiceSpec) -> bool:
@@ -34,7 +32,7 @@ def runs_service_steps_in_task(spec: ServiceSpec) -> bool:
         return False
     if spec.HasField("replicated_job") or spec.HasField("global_job") or local_volumes(spec):
         return True
-    return not spec.HasField("global") and max_replicas(spec) == 1 and bool(lasting_volumes(spec.task.container.mounts))
+    return not spec.HasField("global") and max_replicas(spec) == 1 and bool(claims_of(spec).volumes)
 
 
 def has_release_task(spec: ServiceSpec) -> bool:

@@ -4,7 +4,7 @@ from posixpath import normpath
 
 from flota.specs.errors import SpecError, within
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
-from flota.specs.volumes.writers import lasting_volumes
+from flota.specs.volumes.claims import claims_of
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import Mount
 
@@ -15,7 +15,7 @@ _MIN_PAUSE, _MAX_PAUSE = NANO // 100, 600 * NANO
 
 def mount_of(plan: BackupPlan, spec: ServiceSpec) -> Mount | None:
     """The mount of the volume that the plan backs up."""
-    mounts = lasting_volumes(spec.task.container.mounts)
+    mounts = claims_of(spec).volumes.mounts
     if plan.path:
         mounts = [mount for mount in mounts if normpath(mount.target) == normpath(plan.path)]
     return mounts[0] if len(mounts) == 1 else None
@@ -37,7 +37,7 @@ def check_backups(spec: ServiceSpec) -> None:
             if not plan.to:
                 raise SpecError("", "a backup needs to=TARGET; `flota backup target ls` shows the targets")
             if (mount := mount_of(plan, spec)) is None:
-                paths = ", ".join(one.target for one in lasting_volumes(spec.task.container.mounts))
+                paths = ", ".join(one.target for one in claims_of(spec).volumes.mounts)
                 allowed = f"named volumes are mounted at {paths}" if paths else "the service has no named volume"
                 raise SpecError.of("path" if plan.path else "", "path of a backup", plan.path, allowed)
             if (mount.source, plan.to) in seen:

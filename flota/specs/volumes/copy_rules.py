@@ -3,8 +3,9 @@
 from flota.specs.errors import SpecError, within
 from flota.specs.rules.names import check_duration
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
+from flota.specs.volumes.claims import claims_in
 from flota.specs.volumes.copies import every, is_copied, is_leased, pause
-from flota.specs.volumes.writers import is_only_writer, lasting_volumes
+from flota.specs.volumes.writers import is_only_writer
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, OnLoss
 
@@ -41,7 +42,7 @@ def _contradiction(mount: Mount) -> str:
         if not is_leased(mount):
             return ""
     key = "copies" if is_copied(mount) else "lease"
-    if mount.read_only or not lasting_volumes([mount]):
+    if mount.read_only or not claims_in([mount]).volumes:
         return f"{key} needs a writable volume whose name is the same for replacement tasks"
     if mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY:
         return f"on-loss=empty contradicts {key}"
@@ -73,7 +74,7 @@ def _misfit(spec: ServiceSpec, mount: Mount, first: Mount | None) -> str:
             return f"copies, every, pause and on-loss must be those of {first.target}: both are copied together"
         return ""
     copied = {one.source for one in spec.task.container.mounts if is_copied(one)}
-    is_local = bool(lasting_volumes([mount])) and not mount.volume_driver.options and not is_leased(mount)
+    is_local = bool(claims_in([mount]).volumes) and not mount.volume_driver.options and not is_leased(mount)
     stays = is_local and is_only_writer(spec, mount) and mount.volume_on_loss != OnLoss.ON_LOSS_EMPTY
     if stays and mount.source not in copied and first.volume_on_loss == OnLoss.ON_LOSS_COPY:
         return f"it would keep the task from the copy of {first.target}: give it the same copies, or on-loss=empty"

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import PurePosixPath
 
 from flota.specs.containers.container_settings import absolute_path
-from flota.specs.volumes.writers import is_written_storage, lasting_volumes
+from flota.specs.volumes.claims import claims_in, keeps_writes
 from flota.v1.types_pb2 import ContainerStatus, Mount
 
 # Programs can do without what is there. /var/run is a link to /run.
@@ -42,12 +42,12 @@ def is_disposable(path: str, mounts: Iterable[Mount]) -> bool:
     """Whether an unnamed volume or a tmpfs declares that the files at the path end with their task."""
     mount = nearest_mount(path, mounts)
     is_own = mount is not None and mount.type in (Mount.TYPE_VOLUME, Mount.TYPE_TMPFS)
-    return mount is not None and is_own and not mount.read_only and not is_written_storage(mount)
+    return mount is not None and is_own and not mount.read_only and not keeps_writes(mount)
 
 
 def may_receive(mount: Mount) -> bool:
     """Whether the mount is a named volume that can be filled from the directory of a VOLUME."""
-    return bool(lasting_volumes([mount])) and not mount.read_only and not mount.volume_subpath
+    return bool(claims_in([mount]).volumes) and not mount.read_only and not mount.volume_subpath
 
 
 def ending_volumes(status: ContainerStatus) -> list[str]:

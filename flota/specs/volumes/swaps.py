@@ -5,7 +5,7 @@ from posixpath import normpath
 
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import expand
-from flota.specs.volumes.writers import is_written_storage
+from flota.specs.volumes.claims import claims_of, keeps_writes
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import Mount
 
@@ -16,7 +16,7 @@ def swapped_volumes(old: Task, old_node: Node, new: Task, new_node: Node) -> Ite
     """Describe each volume that `old` writes to, if `new` has another volume at its target and no longer mounts it."""
     mounts = [mount for mount in new.spec.container.mounts if mount.type == Mount.TYPE_VOLUME]
     after = {normpath(mount.target): expand(mount.source, new, new_node) for mount in mounts}
-    for mount in filter(is_written_storage, old.spec.container.mounts):
+    for mount in claims_of(old).written.mounts:
         name = expand(mount.source, old, old_node)
         other = after.get(normpath(mount.target))
         if mount.type != Mount.TYPE_VOLUME or other is None or name in after.values():
@@ -34,7 +34,7 @@ def node_volume_names(task: Task, expanded: Task) -> dict[str, str]:
     return {
         mount.source: result.source
         for mount, result in zip(task.spec.container.mounts, expanded.spec.container.mounts, strict=True)
-        if mount.type == Mount.TYPE_VOLUME and is_written_storage(result)
+        if mount.type == Mount.TYPE_VOLUME and keeps_writes(result)
         if "{{" in mount.source and ".Node." in mount.source
     }
 

@@ -1,5 +1,9 @@
 """Volume labels that flota interprets."""
 
+from flota.specs.access.ownership import STACK
+from flota.specs.volumes.claims import Kind, claims_of
+from flota.v1.specs_pb2 import ServiceSpec
+
 # The label of an anonymous volume, as in Docker.
 ANONYMOUS = "com.docker.volume.anonymous"
 # The relative path of the bind mount that the volume replaces.
@@ -12,3 +16,9 @@ SUBFOLDERS = "flota.stack.subfolders"
 SAVED_PATH = "flota.saved.path"
 # The seconds for which that task ran. A saved volume without this label stays until a user removes it.
 SAVED_RUN_TIME = "flota.saved.run-time"
+
+
+def external_volumes(spec: ServiceSpec) -> set[str]:
+    """Return the fixed names of the volumes that the service's file calls `external`. They lack the stack's label."""
+    plain = (one for one in claims_of(spec) if one.kind is Kind.PLAIN and "{{" not in one.source)
+    return {one.source for one in plain if STACK not in one.mount.volume_labels}

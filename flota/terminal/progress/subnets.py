@@ -13,7 +13,7 @@ from flota.terminal.output.screen import echo
 lazy from flota.specs.networks.address_ranges import parsed
 lazy from flota.specs.networks.subnets import awaits_renumbering, overlap
 lazy from flota.specs.task_states import is_terminal
-lazy from flota.specs.volumes.writers import written_storage
+lazy from flota.specs.volumes.claims import claims_of
 lazy from flota.terminal.session import Session, warn
 lazy from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest, ListTasksRequest, SubnetChange
 lazy from flota.v1.objects_pb2 import Cluster, Network, Service, Task
@@ -88,7 +88,7 @@ async def report_renumbering(session: Session, cluster: Cluster, before: int) ->
 def losing_stable_addresses(services: Iterable[Service], network_ids: Container[str]) -> Iterator[str]:
     """Yield the names of the services that keep data, and have stable addresses on one of these networks."""
     for service in services:
-        if written_storage(service.spec) and any(slot.network_id in network_ids for slot in service.slot_addresses):
+        if claims_of(service.spec).written and any(slot.network_id in network_ids for slot in service.slot_addresses):
             yield service.spec.annotations.name
 
 

@@ -10,7 +10,7 @@ from flota.specs.rollout import updates
 from flota.specs.services.service_tasks import is_outdated
 from flota.specs.stacks.stack_releases import is_active
 from flota.specs.task_states import REPLICAS, is_replica, is_wanted
-from flota.specs.volumes.writers import written_storage
+from flota.specs.volumes.claims import claims_of
 from flota.stacks.difference import differing_fields, is_set_by_hand, merged
 from flota.stacks.records import without_credentials
 from flota.v1.objects_pb2 import Service
@@ -140,7 +140,7 @@ def has_written_data(tables: ReadTables, service: Service) -> bool:
 
     A version whose update failed does not count, unless one of its tasks passed the monitor time.
     """
-    if not written_storage(service.spec):
+    if not claims_of(service.spec).written:
         return False
     if updates.is_completed(service):
         return True

@@ -16,7 +16,7 @@ from flota.specs.rollout import updates
 from flota.specs.rollout.port_setting import keep_choice, keep_choice_after_failure
 from flota.specs.stacks.stack_releases import has_way_back
 from flota.specs.task_states import REPLICAS
-from flota.specs.volumes.writers import written_storage
+from flota.specs.volumes.claims import claims_of
 from flota.stacks.changes import log_entry
 from flota.stacks.difference import differing_fields, merged
 from flota.stacks.one_shots import run_once
@@ -142,7 +142,7 @@ def _recreate(tx: Transaction, op: Operation, run: StackRun, member: Release.Mem
         raise _Left(f"it was removed, and {RUNS_AGAIN}")
     for other in run.release.members:
         service = tx.services.get(other.id) if other.left else None
-        if service is not None and written_storage(service.spec) & written_storage(spec):
+        if service is not None and claims_of(service.spec).written.sources & claims_of(spec).written.sources:
             raise _Left(f"it was removed, and {other.name} has written to its volume")
     member.id = services.create_service(tx, op, spec, origin=Origin(Intent.RELEASE_ROLLBACK, has_passed=True)).id
     return f"Creating service {member.name} again"

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 
 from flota.specs.findings import POLLED_IMAGE_TAKEN_BACK, Finding, Severity
 from flota.specs.rollout.followed_images import command_to_deploy, digest_of, is_from_poll
-from flota.specs.volumes.writers import written_storage
+from flota.specs.volumes.claims import claims_of
 from flota.stacks.difference import Fields, still_different
 from flota.stacks.plan import DeployPlan
 from flota.v1.objects_pb2 import Service
@@ -22,7 +22,7 @@ def polled_images_taken_back(plan: DeployPlan, services: Mapping[str, Service]) 
             continue
         text = f"the rollback takes back {service.spec.task.container.image}, which came from following the tag"
         severity = Severity.NOTE
-        if written := sorted(written_storage(service.spec)):
+        if written := sorted(claims_of(service.spec).written.sources):
             text += f"; the older image may not read what this one has written to {', '.join(written)}"
             severity = Severity.WARNING
         remedy = f"no poll deploys it again, but this does: {command_to_deploy(service, digest)}"

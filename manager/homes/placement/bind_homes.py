@@ -20,16 +20,10 @@ from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.task_templates import expand, has_former_slice
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_release, is_replica, is_wanted, template_slot
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.copies import is_leased
-from flota.specs.volumes.writers import (
-    data_binds,
-    data_device,
-    is_only_writer,
-    lasting_volumes,
-    on_loss,
-    placing_binds,
-    written_mounts,
-)
+from flota.specs.volumes.host_paths import data_device
+from flota.specs.volumes.writers import is_only_writer, on_loss
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
@@ -40,7 +34,7 @@ def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
 
     Some of these homes may not be stored yet.
     """
-    mounts = [*placing_binds(task.spec.container.mounts), *_devices(task, tables)]
+    mounts = [*claims_of(task).binds.touched.mounts, *_devices(task, tables)]
     if not mounts or (service := tables.services.get(task.service_id)) is None:
         return []
     paths = dict.fromkeys(expand(one.source, task, None) for one in mounts if is_only_writer(service.spec, one))
@@ -55,7 +49,7 @@ def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
 
 def _devices(task: Task, tables: ReadTables) -> Iterator[Mount]:
     """Yield a bind mount for each written volume whose `device` is a path. A cache or a lease lets the task leave."""
-    for mount in written_mounts(lasting_volumes(task.spec.container.mounts)):
+    for mount in claims_of(task).volumes.written.mounts:
         options = mount.volume_driver.options or lineages.options_of(expand(mount.source, task, None), tables)
         if not (device := data_device(options)) or is_leased(mount):
             continue
@@ -65,7 +59,7 @@ def _devices(task: Task, tables: ReadTables) -> Iterator[Mount]:
 
 def may_have_homes(task: Task, tables: ReadTables) -> bool:
     """Whether the task has a mount to which this module applies."""
-    return bool(placing_binds(task.spec.container.mounts)) or any(_devices(task, tables))
+    return bool(claims_of(task).binds.touched) or any(_devices(task, tables))
 
 
 def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables, *, is_created: bool) -> BindHome | None:
@@ -91,7 +85,7 @@ def _id_of(service_name: str, path: str) -> str:
 
 def paths_of(task: Task, tables: ReadTables) -> set[str]:
     """The bind sources in which the task may keep data."""
-    mounts = (*data_binds(task.spec.container.mounts), *_devices(task, tables))
+    mounts = (*claims_of(task).binds.written.mounts, *_devices(task, tables))
     return {expand(mount.source, task, None) for mount in mounts}
 
 
@@ -104,7 +98,7 @@ def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHo
     stored = stored_home(name, path, tables)
     # The first release command may have prepared the directory. Ignore its node if the service has volumes: the
     # command's placement ignores volumes, and they take precedence.
-    follows_release = stored is None and not lasting_volumes(service.spec.task.container.mounts)
+    follows_release = stored is None and not claims_of(service).volumes.mounts
 
     def counts(one: Task) -> bool:
         is_writer = is_replica(one) or (follows_release and is_release(one))
@@ -161,11 +155,7 @@ def _keeps(task: Task, node: Node | None) -> bool:
 def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> list[Node]:
     """Return the nodes that could run the task, ignoring bind sources. With `volumes`, drained nodes count too."""
     # A node that lacks a volume from `volume create --opt` would create it empty.
-    names = (
-        expand(one.source, task, None)
-        for one in lasting_volumes(task.spec.container.mounts)
-        if not one.volume_driver.options
-    )
+    names = (expand(one.source, task, None) for one in claims_of(task).volumes.mounts if not one.volume_driver.options)
     created = [name for name in names if data_device(lineages.options_of(name, tables))]
     return [
         node

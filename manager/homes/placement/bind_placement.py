@@ -12,8 +12,8 @@ from flota.manager.store import ReadTables
 from flota.specs.constraints import constraints_hold
 from flota.specs.nodes.node_names import node_name
 from flota.specs.task_states import is_one_off
+from flota.specs.volumes.host_paths import required_sources
 from flota.specs.volumes.missing_source import DOCKER_SOCKETS, FLOTA_SOCKET
-from flota.specs.volumes.writers import required_sources
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import NodeState
 

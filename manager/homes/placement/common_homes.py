@@ -17,10 +17,11 @@ from flota.specs.constraints import constraints_hold, placement_selects
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.replicas import has_one_replica, max_replicas
 from flota.specs.task_states import is_terminal
-from flota.specs.volumes.writers import is_global, is_only_writer, placing_binds, plain_volumes
+from flota.specs.volumes.claims import Kind, claims_of
+from flota.specs.volumes.writers import is_global, is_only_writer, on_loss
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Mount, NodeAvailability
+from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss
 
 
 def is_linked(task: Task, tables: ReadTables) -> bool:
@@ -70,16 +71,18 @@ def _binding(name: str, nodes: list[Node]) -> Binding:
     return Binding(name, tuple(sorted(node.id for node in nodes)), tuple(sorted(map(node_name, nodes))))
 
 
+def fixed_volumes(spec: ServiceSpec, tables: ReadTables) -> list[Mount]:
+    """Return the volumes on a node's disk whose name has no template, except for caches and global services."""
+    swarm = next((cluster.spec for cluster in tables.clusters), None)
+    plain = (one for one in claims_of(spec) if one.kind is Kind.PLAIN and "{{" not in one.source)
+    kept = (one.mount for one in plain if on_loss(one.mount, swarm) != OnLoss.ON_LOSS_EMPTY)
+    return [] if is_global(spec) else [one for one in kept if not lineages.has_options(one.source, tables)]
+
+
 def _storage(spec: ServiceSpec, tables: ReadTables) -> list[Mount]:
     """The mounts whose storage would be created empty on another node."""
-    if is_global(spec):
-        return []
-    binds = placing_binds(spec.task.container.mounts) if has_one_replica(spec) else []
-    volumes = plain_volumes(spec, next((cluster.spec for cluster in tables.clusters), None))
-    return [
-        *(one for one in volumes if not lineages.has_options(one.source, tables)),
-        *(one for one in binds if one.bind_create_source and "{{" not in one.source),
-    ]
+    binds = claims_of(spec).binds.mounts if has_one_replica(spec) and not is_global(spec) else []
+    return [*fixed_volumes(spec, tables), *(one for one in binds if one.bind_create_source and "{{" not in one.source)]
 
 
 def _has_writer(name: str, specs: Iterable[ServiceSpec]) -> bool:

@@ -12,8 +12,9 @@ from flota.specs.constraints import constraints_hold
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import task_name
+from flota.specs.volumes.claims import Kind, volume_kind
 from flota.specs.volumes.copies import is_leased
-from flota.specs.volumes.writers import may_be_local, on_loss
+from flota.specs.volumes.writers import on_loss
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
 
@@ -33,7 +34,7 @@ def bindings(
                 yield Binding(name, (), (node_name(node),), obstacle=obstacle)
                 return
     reported = (one.options for node in holders for one in node.description.volumes if one.name == name)
-    if may_be_local(mount.volume_driver.options or next(reported, {})):
+    if volume_kind(mount.volume_driver.options or next(reported, {})) is Kind.DEVICE:
         nodes = holders if last is None else filter(None, [tables.nodes.get(last.node_id)])
         if kept := [node for node in nodes if _keeps(task, node, waits and not is_leased(mount))]:
             yield Binding(name, tuple(sorted(node.id for node in kept)), tuple(sorted(map(node_name, kept))))

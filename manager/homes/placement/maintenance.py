@@ -14,13 +14,13 @@ from flota.specs.rollout.slots import name_of
 from flota.specs.services.service_tasks import place_of
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_maintenance, is_replica, is_terminal, template_slot
-from flota.specs.volumes.writers import is_written_storage
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Node, Task, VolumeHome
 
 
 def written_sources(task: Task, node: Node | None) -> list[str]:
     """Return the names of the volumes and the host paths in which the task can leave data."""
-    return [expand(mount.source, task, node) for mount in task.spec.container.mounts if is_written_storage(mount)]
+    return [expand(claim.source, task, node) for claim in claims_of(task).written]
 
 
 def slot_of(run: Task) -> int | str:

@@ -18,7 +18,8 @@ from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.service_tasks import undoes_scaling
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.task_states import is_replica
-from flota.specs.volumes.writers import is_global, is_only_writer, lasting_volumes, on_loss, written_mounts
+from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.writers import is_global, is_only_writer, on_loss
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import Mount, OnLoss
 
@@ -33,7 +34,7 @@ def of_replicas(service: Service, tables: ReadTables) -> dict[str, Mount]:
     spec = service.spec
     swarm = next((cluster.spec for cluster in tables.clusters), None)
     found = {}
-    for mount in () if is_global(spec) else written_mounts(lasting_volumes(spec.task.container.mounts)):
+    for mount in () if is_global(spec) else claims_of(spec).volumes.written.mounts:
         if is_only_writer(spec, mount) or mount.volume_driver.options or on_loss(mount, swarm) == OnLoss.ON_LOSS_EMPTY:
             continue
         name = expand(mount.source, example_task(service, 1), None) if "{{" in mount.source else mount.source
@@ -153,5 +154,5 @@ def _nodes_of_replicas(name: str, service: Service, tables: ReadTables) -> set[s
         task.node_id
         for task in tables.tasks.by("service", service.id)
         if is_replica(task) and runs_or_will_run(task)
-        if any(expand(mount.source, task, None) == name for mount in written_mounts(task.spec.container.mounts))
+        if any(expand(mount.source, task, None) == name for mount in claims_of(task).written.mounts)
     }

@@ -40,7 +40,7 @@ def uses_on_any_node(names: set[str], services: Iterable[Service], nodes: Iterab
 
 def is_written_alone(name: str, service: Service) -> bool:
     """Whether a task of the service, in any slot, is the volume's only writer."""
-    return any(_mounted_by(written_alone(service.spec), service, service.spec, {name}, None))
+    return any(_mounted_by(written_alone(service).mounts, service, service.spec, {name}, None))
 
 
 def mounts_of(name: str, service: Service) -> list[Mount]:

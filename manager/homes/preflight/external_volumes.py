@@ -10,7 +10,7 @@ from flota.manager.reports.availability import transit_time
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.backup_rules import mount_of
-from flota.specs.volumes.writers import external_volumes
+from flota.specs.volumes.volume_labels import external_volumes
 from flota.stacks.unapplied import VOLUME, Verdict, described
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import ServiceSpec

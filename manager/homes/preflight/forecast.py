@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 
 from flota.manager.homes.placement import shared_volumes
+from flota.manager.homes.placement.common_homes import fixed_volumes
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables
 from flota.specs.findings import EXTERNAL_VOLUME_MISSING, Finding
@@ -11,8 +12,10 @@ from flota.specs.messages.diagnostics import mention
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.task_states import is_replica
+from flota.specs.volumes.claims import claims_in
 from flota.specs.volumes.swaps import summarized, swapped_volumes
-from flota.specs.volumes.writers import external_volumes, is_global, is_only_writer, lasting_volumes, plain_volumes
+from flota.specs.volumes.volume_labels import external_volumes
+from flota.specs.volumes.writers import is_only_writer
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -20,11 +23,6 @@ from flota.v1.types_pb2 import Mount
 # The specs that replace stored ones, by service name. None stands for a service that is removed.
 type Changes = Mapping[str, ServiceSpec | None]
 _MAX_NAMED = 3
-
-
-def _local(spec: ServiceSpec, tables: ReadTables) -> list[Mount]:
-    mounts = [] if is_global(spec) else plain_volumes(spec, next((one.spec for one in tables.clusters), None))
-    return [one for one in mounts if not lineages.has_options(one.source, tables)]
 
 
 def _follows_home(mount: Mount, changes: Changes, tables: ReadTables) -> bool:
@@ -43,7 +41,11 @@ def per_node_volumes(spec: ServiceSpec, changes: Changes, tables: ReadTables) ->
     alone = {one.source for one in spec.task.container.mounts if is_only_writer(spec, one)}
     service = tables.services.by_name(spec.annotations.name) or Service()
     alone.update(name for name in service.shared_volumes if shared_volumes.is_shared(name, service, tables))
-    return [one for one in _local(spec, tables) if one.source not in alone and not _follows_home(one, changes, tables)]
+    return [
+        one
+        for one in fixed_volumes(spec, tables)
+        if one.source not in alone and not _follows_home(one, changes, tables)
+    ]
 
 
 def nodes_with_files(name: str, tables: ReadTables) -> list[Node]:
@@ -72,7 +74,7 @@ def other_volumes(spec: ServiceSpec, service: Service, tables: ReadTables) -> li
     }
     if not places:
         # A service that is scaled to zero has no tasks, but its volumes are still there.
-        names = [expand(mount.source, example_task(service, 1), None) for mount in lasting_volumes(mounts)]
+        names = [expand(mount.source, example_task(service, 1), None) for mount in claims_in(mounts).volumes.mounts]
         places = {(1, node.id) for name in names for node in nodes_with_files(name, tables)}
     swaps: list[str] = []
     for slot, node_id in places:
@@ -85,7 +87,7 @@ def other_volumes(spec: ServiceSpec, service: Service, tables: ReadTables) -> li
 def separate_homes(spec: ServiceSpec, changes: Changes, tables: ReadTables) -> Iterator[str]:
     """Describe the volumes that the service mounts together, if their homes are on different nodes."""
     unbound = per_node_volumes(spec, changes, tables)
-    found = [tables.volume_homes.by("name", one.source) for one in _local(spec, tables) if one not in unbound]
+    found = [tables.volume_homes.by("name", one.source) for one in fixed_volumes(spec, tables) if one not in unbound]
     homes = [home for some in found if len(some) == 1 for home in some]
     if apart := next((home for home in homes if home.node_id != homes[0].node_id), None):
         yield Finding(

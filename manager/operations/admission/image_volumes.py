@@ -10,6 +10,7 @@ from flota.specs.messages.diagnostics import Wording, flag, mention, offer
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
+from flota.specs.volumes.claims import keeps_writes
 from flota.specs.volumes.image_volumes import (
     is_disposable,
     may_receive,
@@ -19,7 +20,7 @@ from flota.specs.volumes.image_volumes import (
     target_of,
 )
 from flota.specs.volumes.kept_files import NAMED
-from flota.specs.volumes.writers import is_written_storage, starts_first
+from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -87,7 +88,7 @@ def _refusal(spec: ServiceSpec, path: str, change: Wording) -> FilesAtRisk:
 def _gains_storage(old: ServiceSpec, new: ServiceSpec, path: str) -> bool:
     """Whether the change adds a writable mount that outlasts the task, at the path or above it."""
     before, after = (nearest_mount(path, spec.task.container.mounts) for spec in (old, new))
-    return after is not None and is_written_storage(after) and (before is None or target_of(before) != target_of(after))
+    return after is not None and keeps_writes(after) and (before is None or target_of(before) != target_of(after))
 
 
 def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder: Task, path: str) -> str:

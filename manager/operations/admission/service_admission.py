@@ -21,7 +21,7 @@ from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.specs.access import passwords
 from flota.specs.networks.port_ranges import port_ranges
 from flota.specs.rules.routes import route_key
-from flota.specs.volumes.writers import data_binds
+from flota.specs.volumes.claims import claims_of
 from flota.stacks.hidden_values import restore_values
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -78,5 +78,5 @@ def exclusive_names(spec: ServiceSpec) -> set[Hashable]:
         *map(route_key, spec.routes),
         *(port for ports in port_ranges(spec.endpoint) for port in ports.node_ports()),
         *(mount.source for mount in mounts if mount.type == Mount.TYPE_VOLUME and mount.source),
-        *(mount.source for mount in data_binds(mounts)),
+        *claims_of(spec).binds.written.sources,
     }

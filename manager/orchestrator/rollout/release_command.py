@@ -30,7 +30,7 @@ from flota.specs.rollout.status import COMMAND_WAITS
 from flota.specs.services.hooks import has_release_task, runs_service_steps_in_task, service_steps
 from flota.specs.services.service_tasks import quoting_task, was_stopped_with_its_service
 from flota.specs.task_states import RELEASE_SLOT, is_terminal
-from flota.specs.volumes.writers import lasting_volumes
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig
 
@@ -143,7 +143,7 @@ def new_task(service: Service, world: World) -> Task:
     del container.pre_start[:], container.post_start[:], container.pre_stop[:]
     if task.runs_service_steps:
         container.pre_start.extend(service_steps(spec))
-        container.mounts.extend(lasting_volumes(spec.task.container.mounts))
+        container.mounts.extend(claims_of(spec).volumes.mounts)
     if not spec.release.command:
         task.runs_only_steps = True
         container.args[:] = spec.task.container.args

@@ -31,7 +31,7 @@ from flota.specs.rollout.monitoring import ran_for, stopped_at
 from flota.specs.services.restart_policy import STABLE_AFTER, backoff_after, delay_after, delay_of, short_runs_after
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_scheduled
 from flota.specs.task_states import is_presumed_lost, is_terminal, is_wanted, short_name
-from flota.specs.volumes.writers import is_written_storage
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import RestartPolicy, TaskState
 
@@ -200,7 +200,7 @@ def may_start_at(task: Task, slot: Sequence[Task], node_of: NodeOf, waits_restar
 def _gone_by(task: Task, node: Node | None, waits_restart_at: float) -> float:
     """Return the time after which a stopping task counts as stopped, even if its node never reports it."""
     container = task.spec.container
-    if any(map(is_written_storage, container.mounts)):
+    if claims_of(task).written:
         # The task may still be writing to its storage. Its node reports it as stuck in the meantime.
         return math.inf
     grace = float(STOP_GRACE_SECONDS)

@@ -58,7 +58,7 @@ from flota.specs.services.service_tasks import (
 )
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_presumed_lost, is_replica, is_terminal
-from flota.specs.volumes.writers import written_mounts
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
@@ -290,7 +290,7 @@ def fill(service: Service, key: Key, world: World, why: str) -> Group:
     service waits only if the two tasks could write to the same files.
     """
     running = _running_state(service)
-    at_once = service.spec.HasField("sleep_after") and not written_mounts(service.spec.task.container.mounts)
+    at_once = service.spec.HasField("sleep_after") and not claims_of(service).written.mounts
     before = [] if at_once else stopping(world.in_slot(service.id, key), world.node)
     before += [other for other in world.in_slot(service.id, key) if _awaited_until(service, other, world) > world.now]
     task = new_slot_task(service, key, world, TaskState.TASK_STATE_READY if before else running, why)

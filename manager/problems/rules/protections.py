@@ -39,7 +39,7 @@ async def unprotected_volumes(view: View) -> AsyncFindings:
     names = [
         service.spec.annotations.name
         async for service in each(view.store.services)
-        if any(not on_loss(mount, cluster.spec) for mount in written_alone(service.spec))
+        if any(not on_loss(mount, cluster.spec) for mount in written_alone(service).mounts)
     ]
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     exposed = f": {', '.join(sorted(names)[:_MAX_NAMES])}{more}" if names else ""

@@ -45,10 +45,11 @@ from flota.specs.services.service_tasks import (
 from flota.specs.services.task_images import images_of, only_copy_warnings
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import ORCHESTRATED, is_presumed_lost, is_replica, is_terminal, is_wanted
-from flota.specs.volumes.writers import is_global, is_only_writer, is_slot_storage, is_written_storage
+from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.writers import is_global, is_only_writer
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
-from flota.v1.types_pb2 import Mount, NodeState, RestartPolicy, TaskState
+from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
 
 # Crashes up to this many seconds apart deserve an alert, even if they are too rare to fail a command.
 _MAX_CRASH_INTERVAL = 1800.0
@@ -342,14 +343,13 @@ def crashing(view: View, service: Service) -> Findings:
 def _volume_repair(view: View, service: Service, crashed: Task) -> str:
     """Return the end of a remedy that says how to work on the volume of a crashed task, if it has one."""
     node = view.store.nodes.get(crashed.node_id)
-    mounts = crashed.spec.container.mounts
-    volumes = [mount for mount in mounts if mount.type == Mount.TYPE_VOLUME and is_written_storage(mount)]
+    volumes = [claim for claim in claims_of(crashed).written if claim.is_volume]
     if not volumes or node is None:
         return ""
-    volume = expand(next(filter(is_slot_storage, volumes), volumes[0]).source, crashed, node)
+    volume = expand(max(volumes, key=lambda claim: claim.is_per_slot).source, crashed, node)
     slot = shell_words(f"{crashed.service_annotations.name}.{crashed.slot or node_name(node)}")
     command = f"flota run --volumes {slot} COMMAND"
-    if not is_global(service.spec) and not any(is_only_writer(service.spec, mount) for mount in volumes):
+    if not is_global(service.spec) and not any(is_only_writer(service.spec, claim.mount) for claim in volumes):
         command = f"flota service stop {shell_words(service.spec.annotations.name)}, and then {command}"
     return f"; to repair volume {volume}: {command}"
 

@@ -32,9 +32,10 @@ from flota.specs.syntax.pairs import join_fields
 from flota.specs.volumes import backup_status
 from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
+from flota.specs.volumes.claims import Kind, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.volume_moves import is_unfinished
-from flota.specs.volumes.writers import lasting_volumes, may_be_local, written_alone
+from flota.specs.volumes.writers import written_alone
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import Mount
@@ -335,7 +336,7 @@ def volumes_backed_up_apart(view: View, service: Service) -> Findings:
     plans = [plan for plan in service.spec.backups if not plan.live]
     sets = [{one.path for one in plans if are_one_set(one, plan)} for plan in plans]
     paths = {plan.path for plan in plans}
-    if plans and len(lasting_volumes(service.spec.task.container.mounts)) > 1 and paths not in sets:
+    if plans and len(claims_of(service).volumes.mounts) > 1 and paths not in sets:
         name = service.spec.annotations.name
         text = f"the volumes at {' and '.join(sorted(paths))} of service {name} are not backed up at one point in time"
         fix = (
@@ -352,7 +353,7 @@ def unprotected_volumes(view: View, service: Service) -> Findings:
     name = service.spec.annotations.name
     # A plan without a path is for the service's only named volume.
     saved = {plan.path for plan in service.spec.backups if plan.schedule}
-    for mount in written_alone(service.spec):
+    for mount in written_alone(service).mounts:
         if _is_local(mount) and not is_copied(mount) and saved.isdisjoint(("", mount.target)):
             volume = TEMPLATE.sub(lambda found: name if found[1] == "Service.Name" else "*", mount.source)
             text = f"volume {volume} of service {name} has neither a copy nor a backup"
@@ -363,4 +364,4 @@ def unprotected_volumes(view: View, service: Service) -> Findings:
 
 def _is_local(mount: Mount) -> bool:
     options = mount.volume_driver.options
-    return not options.get("device") or may_be_local(options)
+    return not options.get("device") or volume_kind(options) is Kind.DEVICE

@@ -16,9 +16,9 @@ from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
 from flota.manager.volumes.backups.statuses import MAX_UNREADABLE
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound
 from flota.specs.volumes.backup_states import is_of_former, rival
+from flota.specs.volumes.claims import Kind, claims_of, volume_kind
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.restore_results import state_of
-from flota.specs.volumes.writers import is_on_server, lasting_volumes
 from flota.v1.backups_pb2 import (
     BackupSnapshot,
     BackupTarget,
@@ -176,7 +176,7 @@ def restore_request(
         # The options name the storage of the original volume.
         wanted.ClearField("options")
     services = tables.services.by("volume", name)
-    for mount in (one for service in services for one in lasting_volumes(service.spec.task.container.mounts)):
+    for mount in (one for service in services for one in claims_of(service).volumes.mounts):
         if mount.source != name:
             continue
         # Add the mount's labels, because backups of 0.2.0 have none. Prefer the mount's driver options, because they
@@ -188,6 +188,6 @@ def restore_request(
         if options and not any("{{" in value for value in options.values()):
             wanted.ClearField("options")
             wanted.options.update(options)
-    if request.repository.read_only and is_on_server(wanted.options):
+    if request.repository.read_only and volume_kind(wanted.options) is Kind.SHARE:
         raise FailedPrecondition(f"volume {name} is on a network share, to which a recovery drill does not write")
     return request

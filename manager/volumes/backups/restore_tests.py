@@ -28,7 +28,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.task_images import for_node
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.backup_rules import mount_of
-from flota.specs.volumes.writers import lasting_volumes
+from flota.specs.volumes.claims import claims_of
 from flota.v1.backups_pb2 import (
     BackupSnapshot,
     BackupStatus,
@@ -243,7 +243,7 @@ def _task_with(volume: str, service: Service, node_id: str, tables: ReadTables) 
     if task is None:
         raise FailedPrecondition(f"service {spec.annotations.name} has no slot that mounts volume {volume}")
     task.image_limits.update(service.image_limits)
-    for mount in lasting_volumes(task.spec.container.mounts):
+    for mount in claims_of(task).volumes.mounts:
         mount.source = expand(mount.source, task, None)
     return task
 

@@ -11,7 +11,7 @@ from flota.manager.orchestrator.model.tasks import with_desired_state
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_terminal
-from flota.specs.volumes.writers import lasting_volumes
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 
@@ -21,7 +21,7 @@ def is_global_reader(task: Task | None, names: Collection[str], tables: ReadTabl
     service = tables.services.get(task.service_id) if task is not None else None
     if task is None or service is None or not service.spec.HasField("global"):
         return False
-    mounts = [one for one in lasting_volumes(task.spec.container.mounts) if expand(one.source, task, None) in names]
+    mounts = [one for one in claims_of(task).volumes.mounts if expand(one.source, task, None) in names]
     return bool(mounts) and all(mount.read_only for mount in mounts)
 
 

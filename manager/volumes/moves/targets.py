@@ -17,9 +17,9 @@ from flota.manager.volumes.handover.readers import is_global_reader
 from flota.specs.messages.diagnostics import Wording, mention
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_one_off
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.volume_moves import is_moving, newest_state, recorded_serial
-from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import Mount, OnLoss
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
@@ -109,7 +109,7 @@ def _left_behind(task: Task, group: Group, target: Node, tables: ReadTables) -> 
 
     Such a volume exists on the source without a home, and would be created empty on the target.
     """
-    for mount in lasting_volumes(task.spec.container.mounts):
+    for mount in claims_of(task).volumes.mounts:
         name = expand(mount.source, task, None)
         if name in group.names or mount.volume_driver.options or mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY:
             continue

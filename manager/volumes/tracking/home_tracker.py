@@ -159,7 +159,7 @@ class Homes(WatchLoop):
 
     def _touch_service(self, service: Service) -> None:
         self._touch_replicas(service)
-        if written_alone(service.spec):
+        if written_alone(service):
             self._tasks |= {task.id: None for task in self._store.tasks.by("service", service.id)}
 
     def _touch_homes(self, index: str, key: str) -> None:

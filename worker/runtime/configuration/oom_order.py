@@ -6,7 +6,7 @@ container. A reservation protects a container only while it is not exceeded. Oth
 leak.
 """
 
-from flota.specs.volumes.writers import lasting_volumes
+from flota.specs.volumes.claims import claims_of
 from flota.v1.specs_pb2 import TaskSpec
 
 # OOM scores, keyed by (exceeds its reservation, is a volume's only writer).
@@ -30,4 +30,4 @@ def first_score(spec: TaskSpec) -> int:
 
 def written_volumes(spec: TaskSpec) -> set[str]:
     """Return the names of the persistent volumes that the container mounts writable."""
-    return {mount.source for mount in lasting_volumes(spec.container.mounts) if not mount.read_only}
+    return claims_of(spec).volumes.written.sources

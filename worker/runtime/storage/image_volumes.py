@@ -18,6 +18,7 @@ from flota.base.files.path_checks import exists, is_dir, walk
 from flota.specs.messages.diagnostics import Diagnostic, setting
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.task_states import is_replica
+from flota.specs.volumes.claims import keeps_writes
 from flota.specs.volumes.image_volumes import (
     is_disposable,
     is_transient,
@@ -28,7 +29,6 @@ from flota.specs.volumes.image_volumes import (
     target_of,
 )
 from flota.specs.volumes.kept_files import NAMED
-from flota.specs.volumes.writers import is_written_storage
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container
@@ -146,7 +146,7 @@ def _is_in_storage(container: Container, path: str) -> bool:
     """Whether the path is below a writable mount that outlasts the task, or below a restore test's copy of one."""
     given = list(container.task.spec.container.mounts)
     above = nearest_mount(path, given)
-    return above is not None and (is_written_storage(above) or given.index(above) in container.volume_data)
+    return above is not None and (keeps_writes(above) or given.index(above) in container.volume_data)
 
 
 def _obstacle(container: Container) -> str:

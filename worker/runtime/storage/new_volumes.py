@@ -3,7 +3,7 @@
 from functools import partial
 from pathlib import Path
 
-from flota.specs.volumes.writers import is_written_storage
+from flota.specs.volumes.claims import claims_of, keeps_writes
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime.configuration import mount_config
 from flota.worker.runtime.container import Container
@@ -22,7 +22,7 @@ def needs_one(container: Container, volumes: Volumes) -> bool:
     if any(path not in lasting for path in container.image.volumes):
         return True
     written = [mount for mount in mounts if mount.type == Mount.TYPE_VOLUME and not mount.read_only]
-    if not all(map(is_written_storage, written)):
+    if not all(map(keeps_writes, written)):
         return True
     for mount in written:
         check_name(mount.source)
@@ -32,7 +32,7 @@ def needs_one(container: Container, volumes: Volumes) -> bool:
 
 async def is_any_empty(container: Container, volumes: Volumes) -> bool:
     """Whether a writable named volume or bind mount is an empty directory. Call it after the volumes are mounted."""
-    for mount in filter(is_written_storage, container.task.spec.container.mounts):
+    for mount in claims_of(container.task).written.mounts:
         top = Path(mount.source) if mount.type == Mount.TYPE_BIND else volumes.mountpoint(mount.source)
         if await network_shares.call(top, partial(_is_empty, top / mount.volume_subpath)):
             return True

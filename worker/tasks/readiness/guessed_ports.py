@@ -8,7 +8,7 @@ from collections.abc import Collection
 from functools import cached_property
 
 from flota.specs.networks.listening_ports import EPHEMERAL_PORTS, LONG_TIMEOUT, SHORT_TIMEOUT, exposed_ports, tcp_ports
-from flota.specs.volumes.writers import is_slot_storage
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Task
 
 
@@ -58,4 +58,4 @@ class GuessedPorts:
 
 def is_member(task: Task) -> bool:
     """Whether the task may belong to a cluster, whose members need long to open their ports."""
-    return task.in_quorum or (bool(task.slot) and any(map(is_slot_storage, task.spec.container.mounts)))
+    return task.in_quorum or (bool(task.slot) and any(claim.is_per_slot for claim in claims_of(task).written))

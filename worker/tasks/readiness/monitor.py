@@ -11,7 +11,7 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.messages.diagnostics import Diagnostic, Wording, diagnostic_of
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.task_states import is_canary, is_replica
-from flota.specs.volumes.writers import is_written_storage
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, TaskStatus
@@ -119,7 +119,7 @@ class ReadinessMonitor:
         A database that is killed while loading its initial data treats the partial data as complete at its next start.
         """
         task = self._task()
-        if self._is_standalone or not any(map(is_written_storage, task.spec.container.mounts)):
+        if self._is_standalone or not claims_of(task).written:
             return 0.0
         # A drain or a rebalance has no deadline: the leader waits until the task starts or fails. A moved task
         # therefore needs a finite grace period.

@@ -13,7 +13,7 @@ from pathlib import Path
 import grpc
 
 from flota.admin.take_over.hand_back.facts import Facts, RemoteBind
-from flota.specs.volumes.writers import data_binds
+from flota.specs.volumes.claims import claims_of
 from flota.terminal.failures import CommandFailed
 from flota.terminal.session import Session
 from flota.terminal.streams.copying import archive_head
@@ -28,7 +28,7 @@ _READ_SECONDS = 10.0
 async def find_remote_binds(session: Session, facts: Facts) -> list[RemoteBind]:
     """Compare each path that the stack writes only on other nodes."""
     running = [task for task in facts.tasks if task.status.state == TaskState.TASK_STATE_RUNNING]
-    writers = [(task, mount) for task in running for mount in data_binds(task.spec.container.mounts)]
+    writers = [(task, mount) for task in running for mount in claims_of(task).binds.written.mounts]
     local = {mount.source for task, mount in writers if task.node_id == facts.node_id}
     remote = {mount.source: (task, mount) for task, mount in writers if mount.source not in local}
     nodes = {node.id: node for node in facts.nodes}

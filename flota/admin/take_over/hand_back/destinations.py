@@ -13,8 +13,8 @@ from flota.admin.take_over.containers import Container, DockerMount, DockerVolum
 from flota.admin.take_over.guard import original_name
 from flota.admin.take_over.hand_back.facts import Facts, reported_volume
 from flota.admin.take_over.mounts import users_of
+from flota.specs.volumes.claims import claims_in
 from flota.specs.volumes.volume_labels import DATA_FOLDER
-from flota.specs.volumes.writers import data_binds, lasting_volumes
 from flota.v1.types_pb2 import Mount
 
 
@@ -59,7 +59,7 @@ def misnamed(copies: dict[str, str], facts: Facts) -> dict[str, str]:
 
 def _follow_mounts(mounts: list[Mount], container: Container, facts: Facts, found: Destinations) -> None:
     by_target = {normpath(old.target): old for old in container.mounts}
-    for mount in [*lasting_volumes(mounts), *data_binds(mounts)]:
+    for mount in [*claims_in(mounts).volumes.mounts, *claims_in(mounts).binds.written.mounts]:
         old = by_target.get(normpath(mount.target))
         if mount.type == Mount.TYPE_BIND or mount.volume_driver.options:
             is_same = _is_same_storage(mount, old, facts)

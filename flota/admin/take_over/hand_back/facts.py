@@ -12,9 +12,9 @@ from flota.admin.take_over.journal import FormerState, Journal
 from flota.admin.take_over.mounts import users_of
 from flota.specs.access.ownership import STACK
 from flota.specs.task_states import is_terminal
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.kept_names import original_of, service_of_saved
 from flota.specs.volumes.volume_labels import ANONYMOUS
-from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, Volume
@@ -110,7 +110,7 @@ class Facts:
     @property
     def mounted(self) -> dict[str, Mount]:
         """By name: the volumes that the stack mounts now, and whose data flota stores."""
-        mounts = (mount for spec in self.own_specs for mount in lasting_volumes(spec.task.container.mounts))
+        mounts = (mount for spec in self.own_specs for mount in claims_of(spec).volumes.mounts)
         return {mount.source: mount for mount in mounts if not mount.volume_driver.options}
 
     @property

@@ -18,9 +18,9 @@ from flota.admin.take_over.report import hand_back_command
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.nodes.node_names import node_name
 from flota.specs.syntax.units import format_size
+from flota.specs.volumes.claims import claims_in, claims_of, keeps_writes
 from flota.specs.volumes.image_volumes import is_transient, mount_at, nearest_mount, remedies, target_of
 from flota.specs.volumes.kept_files import only_files
-from flota.specs.volumes.writers import data_binds, is_written_storage, lasting_volumes
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeState
 
@@ -100,7 +100,7 @@ def other_services(volume: str, facts: Facts) -> list[str]:
     return [
         spec.annotations.name
         for spec in others
-        if any(mount.source == volume for mount in lasting_volumes(spec.task.container.mounts))
+        if any(mount.source == volume for mount in claims_of(spec).volumes.mounts)
     ]
 
 
@@ -295,7 +295,7 @@ def _covered_files(facts: Facts) -> Iterator[str]:
         started = [task.status.container for task in tasks if task.status.container.container_id]
         for path in map(normpath, facts.image_volumes.get(name, ())):
             above = nearest_mount(path, mounts)
-            if above is None or not is_written_storage(above) or mount_at(path, mounts) or is_transient(path):
+            if above is None or not keeps_writes(above) or mount_at(path, mounts) or is_transient(path):
                 continue
             if any(all(one.image_path != path for one in status.hidden_volumes) for status in started):
                 part = PurePosixPath(path).relative_to(target_of(above))
@@ -319,7 +319,7 @@ def _deleted_files(facts: Facts) -> Iterator[str]:
 def _of_other_data(facts: Facts) -> Iterator[str]:
     hostnames = {node.id: node_name(node) for node in facts.nodes if node.id != facts.node_id}
     for task in (task for task in facts.tasks if task.node_id in hostnames):
-        for mount in data_binds(task.spec.container.mounts):
+        for mount in claims_of(task).binds.written.mounts:
             place = f"{mount.source} on node {hostnames[task.node_id]}"
             yield f"what {task.service_annotations.name} has written to {place} stays there"
     for spec in facts.own_specs:
@@ -334,7 +334,7 @@ def _of_other_data(facts: Facts) -> Iterator[str]:
 def _passing_volumes(spec: ServiceSpec, of_image: Collection[str]) -> list[str]:
     """Return the targets of the volumes that belong to a single task. `of_image` are the image's VOLUME paths."""
     mounts = spec.task.container.mounts
-    lasting = lasting_volumes(mounts)
+    lasting = claims_in(mounts).volumes.mounts
     volumes = (mount for mount in mounts if mount.type == Mount.TYPE_VOLUME and not mount.volume_driver.options)
     anonymous = {normpath(mount.target) for mount in volumes if mount not in lasting}
     return sorted(anonymous | (set(map(normpath, of_image)) - {normpath(mount.target) for mount in mounts}))

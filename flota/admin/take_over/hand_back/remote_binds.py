@@ -10,7 +10,7 @@ from flota.client.connection.addresses import parts_of
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.nodes.node_names import node_name
 from flota.specs.task_states import is_terminal
-from flota.specs.volumes.writers import data_binds
+from flota.specs.volumes.claims import claims_of
 
 _RSYNC = ("rsync", "-asHAXS", "--numeric-ids", "--delete")
 
@@ -29,7 +29,7 @@ def copy_commands(facts: Facts) -> list[str]:
     writers = [
         spec.annotations.name
         for spec in facts.own_specs
-        if any(mount.source in paths for mount in data_binds(spec.task.container.mounts))
+        if any(mount.source in paths for mount in claims_of(spec).binds.written.mounts)
     ]
     checks = [_rsync(bind, "--dry-run") for bind in facts.remote_binds]
     copies = [
@@ -43,7 +43,7 @@ def _exclusions(bind: RemoteBind, facts: Facts) -> Iterator[str]:
     """Yield flags that spare the bind mounts inside this one whose present data is not on its node."""
     parent = normpath(bind.path)
     tasks = (task for task in facts.tasks if task.node_id != bind.node.id and not is_terminal(task))
-    paths = {normpath(mount.source) for task in tasks for mount in data_binds(task.spec.container.mounts)}
+    paths = {normpath(mount.source) for task in tasks for mount in claims_of(task).binds.written.mounts}
     for pattern in sorted(path.removeprefix(parent) for path in paths if path.startswith(f"{parent}/")):
         # rsync takes a backslash for an escape only in a pattern with wildcards.
         has_wildcards = re.search(r"[*?\[]", pattern)

@@ -21,7 +21,7 @@ from flota.base.files import path_checks
 from flota.base.files.disk_reserve import beyond_reserve
 from flota.client.stacks.inventory import tasks_of
 from flota.specs.docker_api.go_json import IMAGE_CONFIG, read_json
-from flota.specs.volumes.writers import data_binds
+from flota.specs.volumes.claims import claims_of
 from flota.terminal.session import Session
 from flota.v1.control_pb2 import ListNetworksRequest, ListNodesRequest, ListServicesRequest
 from flota.v1.local_pb2 import InspectImageRequest, InspectImageResponse, ListVolumesRequest
@@ -104,7 +104,7 @@ async def _measure(session: Session, facts: Facts) -> None:
         elif name in facts.local_volumes:
             sizes[name] = await asyncio.to_thread(measure, facts.local_volumes[name].mountpoint)
             passes[name] = await asyncio.to_thread(measure_pass, facts.local_volumes[name].mountpoint)
-    for path in {mount.source for spec in facts.own_specs for mount in data_binds(spec.task.container.mounts)}:
+    for path in {mount.source for spec in facts.own_specs for mount in claims_of(spec).binds.written.mounts}:
         sizes[path] = await asyncio.to_thread(measure, path, _BIND_SECONDS)
     facts.sizes = sizes
     facts.passes = passes

@@ -20,7 +20,7 @@ from flota.specs.rollout.lifecycle import Phase, classify, is_desired_to_run, wa
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.specs.sort_keys import creation_order
 from flota.specs.task_states import is_presumed_lost, is_terminal
-from flota.specs.volumes.writers import data_binds, lasting_volumes, written_mounts
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import TaskState
 
@@ -165,8 +165,7 @@ def _why_replacement_task_stays(service: Service, task: Task, node: Node, replac
 
 def _writes_to_its_node(task: Task) -> bool:
     """Whether the task has data to return to. That of an unnamed volume is disposable, and outdated by now."""
-    mounts = task.spec.container.mounts
-    return bool(written_mounts(lasting_volumes(mounts)) or data_binds(mounts))
+    return bool(claims_of(task).lasting.written)
 
 
 def _resume(task: Task, others: list[Task], world: World, why: str) -> list[Task]:
