@@ -19,6 +19,7 @@ TOOLS: dict[str, Path | str] = {
     "apparmor_parser": CACHE / "apparmor/apparmor_parser",
     "axe-core": CACHE / "axe-core-4.14.2/axe.min.js",
     "bash": "bash",
+    "bind": CACHE / "bind/named",
     "buildx": CACHE / "buildx/bin/docker-buildx",
     "caddy": CACHE / "caddy/caddy",
     "canaille": CACHE / "canaille/bin/canaille",

@@ -52,7 +52,7 @@ Router.middlewares Schedule.cron Schedule.time_zone BackupPlan.path BackupPlan.t
 ClusterSpec.allowed_registries ClusterSpec.insecure_registries ClusterSpec.floating_addresses
 ClusterSpec.trusted_proxies ClusterSpec.internal_domains ClusterSpec.front_door_constraints DashboardConfig.route
 RebootWindow.cron AcmeConfig.email AcmeConfig.eab_secret RequiredSignature.registry SignOnConfig.Group.name
-SignOnConfig.Group.stacks
+SignOnConfig.Group.stacks AcmeConfig.dns_provider
 FollowSpec.branch FollowSpec.paths FollowSpec.git_secret FollowSpec.age_secret FollowSpec.webhook_secret
 FollowSpec.registry_secret FollowSpec.variables_secret BackupTarget.password_secret BackupTarget.credentials_secret
 """

@@ -12,15 +12,10 @@ import os
 from collections.abc import Mapping
 
 from flota.base.processes import programs
-from flota.specs.syntax.text_files import key_values
+from flota.manager.certificates.dns_credentials import masked
 
 # The command's timeout in seconds. DNS providers are slow.
 LIMIT = 300.0
-
-
-def variables(secret: bytes) -> dict[str, str]:
-    """Environment variables from NAME=VALUE lines; other lines are ignored."""
-    return {name: value for _, name, value in key_values(secret) if value is not None}
 
 
 async def run(command: str, action: str, record: str, value: str, environment: Mapping[str, str]) -> str:
@@ -39,4 +34,4 @@ async def run(command: str, action: str, record: str, value: str, environment: M
     if not status:
         return ""
     last = next((line for line in reversed(output.decode(errors="replace").splitlines()) if line.strip()), "")
-    return f"the DNS command {command} {action} ended with {status}: {last.strip()[:300] or 'no output'}"
+    return f"the DNS command {command} {action} ended with {status}: {masked(last, environment).strip()[:300] or 'no output'}"

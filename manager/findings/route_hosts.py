@@ -10,7 +10,7 @@ from flota.manager.store.references import HOST, INDEX
 from flota.manager.store.versions import secrets_for
 from flota.rpc.auth.site_certificates import summary, wildcard_of
 from flota.specs.findings import Finding, Severity
-from flota.specs.routing.certified_hosts import is_internal
+from flota.specs.routing.certified_hosts import is_internal, is_ordered
 from flota.specs.routing.matching import overridden_protocol
 from flota.specs.routing.resolving import resolve
 from flota.specs.routing.reverse_proxy import BY_SERVER_NAME, CERTIFICATE, ISSUER, PURPOSE
@@ -43,7 +43,7 @@ async def of_hosts(tx: Transaction, services: Sequence[Service]) -> list[Finding
 def _of_wildcard(tx: Transaction, service: Service, host: str, resolved: _Resolved) -> Iterator[Finding]:
     swarm = (tx.cluster or Cluster()).spec
     has_acme = bool(swarm.acme.email or swarm.acme.server)
-    if not host.startswith("*") or (has_acme and swarm.acme.dns_command) or is_internal(host, swarm.internal_domains):
+    if not host.startswith("*") or is_ordered(host, swarm.acme) or is_internal(host, swarm.internal_domains):
         return
     routes = [route for route in resolved(service.id) if route.host == host and route.resolution.https]
     routes = [route for route in routes if route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH]
@@ -54,7 +54,7 @@ def _of_wildcard(tx: Transaction, service: Service, host: str, resolved: _Resolv
     yield Finding(
         f"the wildcard {host} gets no certificate, so HTTPS is refused",
         Severity.WARNING if expects_https else Severity.NOTE,
-        remedy="let an ACME server validate it by DNS (swarm update --acme-dns-command), "
+        remedy="let an ACME server validate it by DNS (swarm update --acme-dns-provider), "
         f"or store a certificate in a secret with the label {PURPOSE}={CERTIFICATE}",
         key="x-flota.routes",
     )

@@ -31,7 +31,7 @@ from flota.specs.images.image_ownership import image_key
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.routing.catalog import Catalog
-from flota.specs.routing.certified_hosts import is_internal
+from flota.specs.routing.certified_hosts import is_internal, validates_by_dns
 from flota.specs.routing.resolving import resolve
 from flota.specs.routing.reverse_proxy import AUTHORITY, CERTIFICATE, DNS, ISSUER, MIDDLEWARES, PURPOSE, USERS
 from flota.specs.task_states import is_replica, is_wanted
@@ -165,7 +165,7 @@ def _by_purpose(tx: Transaction, obj: Secret | Config) -> list[Use]:
         return routes_needing(tx, obj)
     if purpose == AUTHORITY:
         return _internal_routes(tx)
-    if isinstance(obj, Secret) and purpose == DNS and any(one.spec.acme.dns_command for one in tx.clusters):
+    if isinstance(obj, Secret) and purpose == DNS and any(validates_by_dns(one.spec.acme) for one in tx.clusters):
         return [] if _others(tx, obj) else [_ACME]
     return []
 

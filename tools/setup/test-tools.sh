@@ -60,6 +60,10 @@ fetch_program haproxy /usr/sbin/haproxy haproxy/haproxy
 # Debian 12's pebble does not support ACME Renewal Information (ARI).
 [ -x .cache/pebble/pebble ] || tools/setup/debian-13.sh "$PWD/.cache/pebble" /usr/bin/pebble pebble >/dev/null 2>&1 \
   || say "Debian 13's pebble is unavailable"
+[ -x .cache/bind/named ] || tools/setup/debian-13.sh "$PWD/.cache/bind" /usr/sbin/named bind9 bind9-libs libcap2 libcom-err2 \
+  libfstrm0 libgcc-s1 libgssapi-krb5-2 libjemalloc2 libjson-c5 libk5crypto3 libkeyutils1 libkrb5-3 libkrb5support0 liblmdb0 liblzma5 \
+  libmaxminddb0 libnghttp2-14 libprotobuf-c1 libssl3t64 libstdc++6 liburcu8t64 libuv1t64 libxml2 libzstd1 zlib1g >/dev/null 2>&1 \
+  || say "Debian 13's BIND is unavailable"
 [ -x .cache/ntfy/ntfy ] || tools/setup/debian-13.sh "$PWD/.cache/ntfy" /usr/bin/ntfy ntfy libsqlite3-0 >/dev/null 2>&1 \
   || say "Debian 13's ntfy is unavailable"
 fetch_program runc /usr/sbin/runc runc/runc

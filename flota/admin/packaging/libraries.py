@@ -8,6 +8,7 @@ list of hashes, because uv.lock has no wheels for macOS.
 import importlib.util
 import os
 import platform
+import re
 import shutil
 import sys
 import tomllib
@@ -26,6 +27,8 @@ PROCESSORS = {"amd64": "x86_64", "arm64": "aarch64"}
 _OLDEST_GLIBC, _NEWEST_GLIBC = 17, 34
 _TIMEOUT = 1800.0
 _UNUSED_SUFFIXES = (".pyc", ".pyi", ".pyx", ".pxd", ".c", ".h")
+# The descriptions of Amazon's APIs, apart from Route 53's.
+_OTHER_AMAZON_APIS = re.compile(r"boto(?:3|core)/data/(?!route53/)[^/]+/")
 # Bookkeeping files that the installer writes.
 _INSTALLER_FILES = ("INSTALLER", "RECORD", "REQUESTED", "direct_url.json", "uv_cache.json")
 
@@ -63,6 +66,7 @@ def fetch_libraries(architecture: str, scratch: Path) -> dict[str, Path]:
         name: file
         for name, file in files_below(target)
         if not name.startswith("bin/") and not (file.parent.suffix == ".dist-info" and file.name in _INSTALLER_FILES)
+        if not _OTHER_AMAZON_APIS.match(name)
     }
 
 

@@ -14,7 +14,7 @@ from typing import Literal
 
 from flota.base import linux_calls
 from flota.integrations.restic.outcome import MAX_REASON, Outcome, Report, outcome_of
-from flota.specs.syntax.text_files import key_values
+from flota.specs.syntax.text_files import NotText, key_values
 from flota.v1.backups_pb2 import BackupRepository
 
 _URL_FORMS = "/DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST[:PORT]/BUCKET[/PREFIX] is needed"
@@ -91,8 +91,12 @@ def _known_hosts(text: str) -> str:
 
 def s3_environment(credentials: bytes) -> dict[str, str]:
     """Parse S3 credentials. Both keys are required: without them restic would query the machine's metadata service."""
+    try:
+        lines = list(key_values(credentials))
+    except NotText as error:
+        raise ResticError(f"the credentials cannot be read: {error}") from None
     found = {}
-    for number, key, value in key_values(credentials):
+    for number, key, value in lines:
         if key.upper() in _S3_KEYS and (value or "").isprintable():
             found[key.upper()] = value or ""
         elif not key.startswith("["):

@@ -10,6 +10,11 @@ def is_internal(host: str, domains: Collection[str]) -> bool:
     return any(host == domain or host.endswith(f".{domain}") for domain in domains)
 
 
+def validates_by_dns(acme: AcmeConfig) -> bool:
+    """Whether these settings name a way to set DNS records."""
+    return bool(acme.dns_provider or acme.dns_command)
+
+
 def is_ordered(host: str, acme: AcmeConfig) -> bool:
     """Whether these settings order a certificate for the host. A wildcard needs validation by DNS."""
-    return bool(host and (acme.email or acme.server) and (acme.dns_command or not host.startswith("*")))
+    return bool(host and (acme.email or acme.server) and (validates_by_dns(acme) or not host.startswith("*")))

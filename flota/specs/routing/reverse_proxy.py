@@ -7,7 +7,7 @@ from flota.v1.routes_pb2 import HttpRoute
 
 # The label that marks a secret or config as belonging to the reverse proxy, followed by its values. Each node with a
 # reverse proxy gets certificates and ACME challenges ("PATH ANSWER"). Only managers read the ACME account key, the key
-# of the CA for internal domains, and the credentials of the DNS command. Nodes also get the user lists (secrets) and
+# of the CA for internal domains, and the credentials for DNS records. Nodes also get the user lists (secrets) and
 # pages (configs) that routes refer to by name.
 PURPOSE = "flota.front-door"
 CERTIFICATE, CHALLENGE, ACCOUNT, AUTHORITY, DNS = "certificate", "challenge", "account", "authority", "dns"

@@ -8,6 +8,7 @@ from flota.specs import constraints
 from flota.specs.access.dashboard import check_dashboard
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.messages.enum_names import check_word
+from flota.specs.routing.dns_providers import DNS_PROVIDERS
 from flota.specs.rules.images import check_insecure_registry, check_mirror, check_registry
 from flota.specs.rules.names import check_annotations, check_duration, check_lost_after
 from flota.specs.rules.routes import HOST, MAX_HOST, check_networks
@@ -120,6 +121,12 @@ def _check_acme(acme: AcmeConfig) -> None:
     if acme.dns_command and not re.fullmatch(r"/[\x21-\x7e]{1,1000}", acme.dns_command):
         allowed = "the path of a program on all managers is needed, such as /usr/local/bin/dns-01"
         raise SpecError.of("dns_command", "DNS command", acme.dns_command, allowed)
+    if acme.dns_provider and acme.dns_provider not in DNS_PROVIDERS:
+        allowed = f"allowed are {', '.join(DNS_PROVIDERS)}; ddns is RFC 2136"
+        raise SpecError.of("dns_provider", "DNS provider", acme.dns_provider, allowed)
+    if acme.dns_provider and acme.dns_command:
+        text = "a swarm has a DNS provider or a DNS command: add --acme-dns-command '' or --acme-dns-provider ''"
+        raise SpecError("dns_provider", text)
     for path, field, name in (("eab_secret", "EAB secret", acme.eab_secret), ("profile", "ACME profile", acme.profile)):
         if not re.fullmatch(r"[A-Za-z0-9_.-]{0,255}", name):
             raise SpecError.of(path, field, name, "a name of letters, digits, '_', '.' and '-' is needed")

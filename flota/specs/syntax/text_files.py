@@ -12,7 +12,11 @@ _MARKS = {
     "UTF-8": (codecs.BOM_UTF8,),
 }
 _EXPORT = re.compile(r"\Aexport\s+")
-_QUOTED = re.compile(r"""(["'])(.*?)\1(?:\s+#.*)?""", re.DOTALL)
+_QUOTED = re.compile(r"""(["'])(.*?)\1(?:\s*#.*)?""", re.DOTALL)
+
+
+class NotText(ValueError):
+    """A file of credentials is in another encoding."""
 
 
 def decoded(data: bytes, errors: str = "strict") -> str:
@@ -26,16 +30,20 @@ def decoded(data: bytes, errors: str = "strict") -> str:
 
 
 def key_values(data: bytes) -> Iterator[tuple[int, str, str | None]]:
-    """Yield the number, key and value of each KEY=VALUE line. A line without = has the value None.
+    """Yield the number, key and value of each KEY=VALUE line. A line without = has the value None. Raises NotText.
 
-    Blank lines, `export` and the quotes around a value are dropped, and so is a comment on its own line or after
-    quotes. Nothing is substituted or unescaped.
+    Blank lines, `export`, the quotes around a value and comments are dropped. As in `.env`, a comment after a value
+    without quotes begins with a space and #. Nothing is substituted or unescaped.
     """
     for number, line in enumerate(decoded(data, "replace").split("\n"), 1):
-        key, equals, value = (part.strip() for part in _EXPORT.sub("", line.strip()).partition("="))
-        if quoted := _QUOTED.fullmatch(value):
-            value = quoted[2]
-        if key and not key.startswith("#"):
+        key, equals, rest = _EXPORT.sub("", line.strip()).partition("=")
+        quoted = _QUOTED.fullmatch(rest.strip())
+        key, value = key.strip(), quoted[2] if quoted else rest.partition(" #")[0].strip()
+        is_comment = not key or key.startswith("#")
+        # A comment may be in another encoding, but UTF-16 shows by its zero bytes in any line.
+        if "\0" in line or (equals and not is_comment and "\N{REPLACEMENT CHARACTER}" in key + value):
+            raise NotText(NOT_TEXT)
+        if not is_comment:
             yield number, key, value if equals else None
 
 

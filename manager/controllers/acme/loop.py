@@ -18,7 +18,8 @@ from flota.base.background import cancel
 from flota.manager.ca.certificates import EARLIEST
 from flota.manager.certificates.certificate_info import Facts, read
 from flota.manager.certificates.internal_ca import Authority
-from flota.manager.certificates.settings import Settings, settings_of
+from flota.manager.certificates.settings import Settings, dns_credentials_of, settings_of
+from flota.manager.clocks.clock import seconds
 from flota.manager.controllers.acme import client_process, records
 from flota.manager.controllers.acme.client_process import Refused
 from flota.manager.controllers.acme.plan import Failure, due_times, hosts_of, is_hasty, next_check, plan, time_in_window
@@ -44,6 +45,8 @@ _UNKNOWN = "unknown"
 _MAX_SLEEP, _ADVICE_RETRY = 600.0, 3600.0
 # Certificates per renewal information job, limited so that orders need not wait long.
 _ADVICE_BATCH = 50
+# A DNS record that could not be removed is tried again after _REMOVAL_RETRY seconds, up to the age of _MAX_RECORD_AGE.
+_REMOVAL_RETRY, _MAX_RECORD_AGE = 600.0, 86400.0
 # After a change, the next iteration is delayed by one second per this many services with routes.
 _ROUTES_PER_SECOND = 500
 
@@ -81,6 +84,16 @@ class _View:
             one.facts for one in self.certificates if (internal or not one.facts.is_internal) and self.is_current(one)
         ]
 
+    def ordered_with(self, host: str) -> list[str]:
+        """Return the hosts of one order. A wildcard takes its parent name along, if that has a route.
+
+        A name that has a user's certificate does not need it, and one whose own order fails could fail this one.
+        """
+        name = host.removeprefix("*.")
+        has_own = any(not one.is_managed and one.facts.covers(name) for one in self.certificates)
+        is_wanted = name != host and name in self.public and name not in self.failures and not has_own
+        return [host, name] if is_wanted else [host]
+
     def managed(self, host: str) -> Stored | None:
         """Return the managed certificate that a new one for the host would replace."""
         return next((one for one in self.certificates if one.is_managed and one.host == host), None)
@@ -98,6 +111,8 @@ class CertificateLoop:
         self._facts: dict[bytes, Facts | None] = {}
         # The time of the next renewal information (ARI) request, by ARI id. A new leader requests it immediately.
         self._checks: dict[str, float] = {}
+        # The time of the next attempt to remove a DNS record, by its value and the ids of the credentials' secrets.
+        self._removals: dict[tuple[str, tuple[str, ...]], float] = {}
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -125,7 +140,10 @@ class CertificateLoop:
         if due.host:
             await self._sign(due.host, view)
             return 0
+        if await self._remove_records(view):
+            return 0
         wakes = [due.wake_at, *(one.facts.end for one in view.certificates if one.facts.end > view.now)]
+        wakes += self._removals.values()
         if view.settings is not None:
             at, job = self._next_job(view, view.settings)
             if job is not None:
@@ -189,6 +207,25 @@ class CertificateLoop:
         for step in steps:
             await step()
         return bool(steps)
+
+    async def _remove_records(self, view: _View) -> bool:
+        """Remove the DNS records of orders, however those have ended. Return whether any removal was due."""
+        stored, credentials = view.cluster.challenge_records, dns_credentials_of(self._store)
+        keys = [(one.value, credentials.secrets) for one in stored]
+        self._removals = {key: self._removals.get(key, view.now) for key in keys}
+        due = [one for one in stored if self._removals[one.value, credentials.secrets] <= view.now]
+        if not due:
+            return False
+        # The newest go first, so that a provider that no longer answers does not use up the job's time.
+        done = await client_process.remove_records(due[::-1], credentials)
+        for one in due:
+            self._removals[one.value, credentials.secrets] = self._clock.now() + _REMOVAL_RETRY
+            if one.value not in done and view.now - seconds(one.created_at) > _MAX_RECORD_AGE:
+                _log.warning("giving up the removal of a DNS record", record=one.name)
+                done.add(one.value)
+        if done:
+            await self._store.update(partial(records.forget_records, values=done))
+        return True
 
     async def _sign(self, host: str, view: _View) -> None:
         """Sign a certificate with the internal authority."""
@@ -261,7 +298,8 @@ class CertificateLoop:
         renewed = former if former is not None and former.label(records.SOURCE) == settings.source else None
         life = renewed.facts.life if renewed else 0.0
         try:
-            pem = await client_process.obtain(self._secrets, settings, host, renewed.facts.ari_id if renewed else "")
+            hosts = view.ordered_with(host) if settings.dns_provider else [host]
+            pem = await client_process.obtain(self._secrets, settings, hosts, renewed.facts.ari_id if renewed else "")
             facts = await asyncio.to_thread(_read, pem)
             if facts is None or host not in facts.names:
                 raise Refused("the server has sent no certificate for this host and key")
@@ -327,7 +365,8 @@ def _obsolete(view: _View) -> list[Stored]:
     }
 
     def is_obsolete(one: Stored) -> bool:
-        if fresh[is_internal(one.host, view.cluster.spec.internal_domains)].covering(one.host):
+        hosts = {one.host, *(name for name in one.facts.names if name in view.routed)}
+        if all(fresh[is_internal(host, view.cluster.spec.internal_domains)].covering(host) for host in hosts):
             return True
         # Keep an expired certificate while it has a route, which would otherwise stop redirecting clients to HTTPS.
         return one.facts.end <= now and not any(map(one.facts.covers, view.routed))

@@ -18,6 +18,7 @@ from flota.manager.access.permissions import (
 from flota.manager.access.suppliers import noting_variables, supplier_name
 from flota.manager.access.webhooks import admit_webhook, check_webhook, is_webhook
 from flota.manager.certificates.certificate_info import read
+from flota.manager.certificates.dns_credentials import variables
 from flota.manager.certificates.settings import read_binding
 from flota.manager.operations.in_use import check_unused, uses_of
 from flota.manager.operations.lookup import find
@@ -262,6 +263,8 @@ def _check_purpose(annotations: Annotations, data: bytes) -> None:
         read(data)
     elif purpose == EAB:
         read_binding(data)
+    elif purpose == DNS:
+        variables(data)
     elif purpose == USERS:
         wrong = next((number for number, user in enumerate(users_of(data), 1) if not is_user(user)), 0)
         if wrong or not users_of(data):

@@ -22,6 +22,7 @@ from flota.manager.problems.model import (
 from flota.manager.problems.rules.deploys import failed_update_id
 from flota.manager.reports.availability import may_be_paused
 from flota.specs.access.dashboard import as_service, host_of
+from flota.specs.access.sharing import shared_with
 from flota.specs.constraints import node_fits
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import offer
@@ -42,8 +43,9 @@ NO_BACKEND = Code(
     CRITICAL,
     meaning="A route answers 503 although its service has all the tasks it should have: no task listens on the route's "
     "port, the service is scaled to zero, or its tasks have completed. It is a warning if only some tasks do not "
-    "listen, and for a service that is scaled to zero. A service that is stopped or asleep is not reported, and one "
-    "that lacks tasks has `service-replicas`.",
+    "listen, and for a service that is scaled to zero. A service that is stopped or asleep is not reported, nor is one "
+    "that never had replicas and shares its hosts with `flota.shared-with`. One that lacks tasks has "
+    "`service-replicas`.",
     remedy="Name the program's port in the route, and have the program listen on 0.0.0.0. Scale the service up, or "
     "stop it with `flota service stop SERVICE`.",
     delay=30,
@@ -105,10 +107,17 @@ def backends(view: View, service: Service) -> Findings:
             yield NO_BACKEND.problem(service, text, offer(f"flota logs {shell_words(name)}"))
         elif service.spec.HasField("global"):
             yield NO_BACKEND.problem(service, text, offer(f"flota service explain --nodes {shell_words(name)}"))
-        elif not replicas_of(service):
+        elif not replicas_of(service) and not _only_shares_hosts(view, service):
             yield NO_BACKEND.problem(
                 service, text, offer(f"flota service scale {shell_words(name)}=1"), severity=WARNING
             )
+
+
+def _only_shares_hosts(view: View, service: Service) -> bool:
+    """Whether the service shares its hosts with stacks, and none of its stored versions has replicas."""
+    history = view.store.histories.get(service.id)
+    specs = (service.previous_spec, *(one.spec for one in (history.revisions if history is not None else ())))
+    return bool(shared_with(service.spec.annotations.labels)) and not any(spec.replicated.replicas for spec in specs)
 
 
 def _closed_port(view: View, task: Task) -> int:

@@ -3114,6 +3114,7 @@ class Cluster(_message.Message):
     INTERNAL_ROOT_FIELD_NUMBER: _builtins.int
     FLOATING_ADDRESS_SUCCESSORS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_RETRIES_FIELD_NUMBER: _builtins.int
+    CHALLENGE_RECORDS_FIELD_NUMBER: _builtins.int
     RENUMBERING_FIELD_NUMBER: _builtins.int
     HAS_NAMED_POOLS_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
@@ -3165,6 +3166,10 @@ class Cluster(_message.Message):
         """The ACME retry backoff, by host. Keys that begin with @ apply to the account or to all hosts."""
 
     @_builtins.property
+    def challenge_records(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChallengeRecord]:
+        """The records that a DNS provider may have. They are stored before they are set, so that any leader can remove them."""
+
+    @_builtins.property
     def renumbering(self) -> Global___Renumbering:
         """The most recent renumbering request."""
 
@@ -3199,6 +3204,7 @@ class Cluster(_message.Message):
         internal_root: _builtins.bytes = ...,
         floating_address_successors: _abc.Iterable[_builtins.str] | None = ...,
         certificate_retries: _abc.Mapping[_builtins.str, Global___CertificateRetry] | None = ...,
+        challenge_records: _abc.Iterable[Global___ChallengeRecord] | None = ...,
         renumbering: Global___Renumbering | None = ...,
         has_named_pools: _builtins.bool = ...,
         sessions: _abc.Mapping[_builtins.str, _sessions_pb2.BrowserSession] | None = ...,
@@ -3207,11 +3213,47 @@ class Cluster(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["firewall_exemptions", b"firewall_exemptions", "meta", b"meta", "recovery", b"recovery", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "firewall_exemptions", b"firewall_exemptions", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "has_named_pools", b"has_named_pools", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "recovery", b"recovery", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "challenge_records", b"challenge_records", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "firewall_exemptions", b"firewall_exemptions", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "has_named_pools", b"has_named_pools", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "recovery", b"recovery", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
+
+@_typing.final
+class ChallengeRecord(_message.Message):
+    """ChallengeRecord is the TXT record of a dns-01 challenge."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    provider: _builtins.str
+    """AcmeConfig.dns_provider at the time of the order."""
+    zone: _builtins.str
+    """Both are full names without a final dot."""
+    name: _builtins.str
+    value: _builtins.str
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        provider: _builtins.str = ...,
+        zone: _builtins.str = ...,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "name", b"name", "provider", b"provider", "value", b"value", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChallengeRecord: _TypeAlias = ChallengeRecord  # noqa: Y015
 
 @_typing.final
 class CertificateRetry(_message.Message):

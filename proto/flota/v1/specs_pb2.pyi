@@ -1133,6 +1133,7 @@ class AcmeConfig(_message.Message):
     DNS_COMMAND_FIELD_NUMBER: _builtins.int
     EAB_SECRET_FIELD_NUMBER: _builtins.int
     PROFILE_FIELD_NUMBER: _builtins.int
+    DNS_PROVIDER_FIELD_NUMBER: _builtins.int
     email: _builtins.str
     """The account's contact address. If both this and `server` are empty, no certificates are requested."""
     server: _builtins.str
@@ -1140,11 +1141,15 @@ class AcmeConfig(_message.Message):
     server_root: _builtins.str
     """The root CA of the ACME server's own certificate, in PEM; empty = the system's trusted CAs."""
     dns_command: _builtins.str
-    """A program on each manager that writes the DNS record for a dns-01 challenge; empty = use http-01."""
+    """A program on each manager that writes the DNS record for a dns-01 challenge. If both this and `dns_provider` are
+    empty, hosts are validated by http-01.
+    """
     eab_secret: _builtins.str
     """Name of the secret with the key of an external account (RFC 8555, 7.3.4); empty = none."""
     profile: _builtins.str
     """The kind of certificate to ask for, such as Let's Encrypt's `shortlived`; empty = the server's default."""
+    dns_provider: _builtins.str
+    """The provider of dns-lexicon that writes the record for a dns-01 challenge, in place of `dns_command`."""
     def __init__(
         self,
         *,
@@ -1154,10 +1159,11 @@ class AcmeConfig(_message.Message):
         dns_command: _builtins.str = ...,
         eab_secret: _builtins.str = ...,
         profile: _builtins.str = ...,
+        dns_provider: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dns_command", b"dns_command", "eab_secret", b"eab_secret", "email", b"email", "profile", b"profile", "server", b"server", "server_root", b"server_root"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dns_command", b"dns_command", "dns_provider", b"dns_provider", "eab_secret", b"eab_secret", "email", b"email", "profile", b"profile", "server", b"server", "server_root", b"server_root"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

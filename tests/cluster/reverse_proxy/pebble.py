@@ -42,12 +42,18 @@ class Pebble:
 
 @contextmanager
 def pebble(
-    folder: Path, life: int, address: str = "127.0.0.1", hosts: str = "", refused_nonces: int = 5, **options: object
+    folder: Path,
+    life: int,
+    address: str = "127.0.0.1",
+    hosts: str = "",
+    refused_nonces: int = 5,
+    resolver: str = "",
+    **options: object,
 ) -> Iterator[Pebble]:
     """Run a Pebble that issues certificates valid for `life` seconds.
 
-    It resolves hosts for validation with `hosts`, the text of an /etc/hosts. Without that, every validation succeeds.
-    `refused_nonces` is in percent.
+    It resolves hosts for validation with `hosts`, the text of an /etc/hosts, or with `resolver`, ADDRESS:PORT.
+    Without these, every validation succeeds. `refused_nonces` is in percent.
     """
     require("pebble")
     folder.mkdir()
@@ -65,6 +71,8 @@ def pebble(
     if hosts:
         (folder / "hosts").write_text(hosts)
         command = ["unshare", "--mount", "sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "-", *command]
+    elif resolver:
+        command = [*command, "-dnsserver", resolver]
     else:
         environment["PEBBLE_VA_ALWAYS_VALID"] = "1"
     with open(folder / "log", "wb") as log:

@@ -4,13 +4,18 @@ import json
 import re
 import shlex
 import shutil
+import socket
+import ssl
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
+from tests.cluster.mesh.web import own_address
+from tests.cluster.reverse_proxy.bind import KEY, bind
+from tests.cluster.reverse_proxy.pebble import pebble
 from tests.cluster.reverse_proxy.swarms import HAPROXY
 from tests.cluster.stacks.shell import run_line
 from tests.cluster.waiting import wait_until
@@ -194,3 +199,46 @@ def test_staging_gets_the_data_of_production_and_keeps_its_own_password(make_lab
     assert site.page("staging.example.com") == site.page("shop.example.com") == "production"
     labels = json.loads(site.m1.flota("volume", "inspect", "staging_data"))[0]["Labels"]
     assert labels["com.docker.stack.namespace"] == "staging"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.needs("haproxy", "bind", "pebble")
+def test_the_wildcard_certificate_is_obtained_and_renewed(make_lab, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(HAPROXY), prepend=":")
+    m1 = make_lab(1, 0).nodes["m1"]
+    here, alias = own_address(m1.address), "previews.challenges.example.net"
+    m1.exec(["sh", "-c", f"echo nameserver {here} >/etc/resolv.conf"])
+    credentials = dict(steps(GUIDE.read_text()))["dns.env"]
+    (tmp_path / "dns.env").write_text(credentials.replace("192.0.2.53", here).replace(":KEY", f":{KEY}"))
+    with (
+        bind(tmp_path / "bind", here, 53) as names,
+        pebble(tmp_path / "pebble", 60, here, resolver=f"{here}:53") as server,
+    ):
+        names.change("add", "_acme-challenge.preview.example.com", 1, "CNAME", f"{alias}.")
+        context = ssl.create_default_context(cadata=server.signing_root().decode())
+
+        def served():
+            with (
+                suppress(OSError),
+                socket.create_connection((m1.address, 443), 10) as plain,
+                context.wrap_socket(plain, server_hostname="pr-1.preview.example.com") as secure,
+            ):
+                return secure.getpeercert()
+
+        flags = ("--acme-server", server.directory, "--acme-server-root", "-")
+        m1.exec(["flota", "swarm", "update", *flags], input=server.root)
+        setup, share_hosts = (
+            commands_under("Set up validation by DNS"),
+            commands_under("Prepare the swarm for previews")[1],
+        )
+        # The wildcard's parent name has a route too.
+        for line in (*setup, share_hosts.replace("*.", "").replace("preview-hosts", "index"), share_hosts):
+            done = run_line(m1, line, tmp_path, {})
+            assert done.returncode == 0, f"{line}\n{done.stderr}"
+        first = wait_until(served, "there is a certificate", 180)
+        assert sorted(name for _, name in first["subjectAltName"]) == ["*.preview.example.com", "preview.example.com"]
+        wait_until(lambda: served() not in (None, first), "it is renewed", 180)
+        wait_until(lambda: not names.texts(alias), "the records are removed", 60)
+        assert f"adding an RR at '{alias}' TXT" in (tmp_path / "bind/log").read_text()
+        assert "has no replicas" not in m1.flota("status", "--all", check=False)

@@ -154,6 +154,7 @@ def test_explain_shows_missing_tasks_and_the_closed_port_of_its_route(working: D
         # These get a certificate, have one, or need none.
         (ACME, HOST, "", ""),
         ((*ACME, "--acme-dns-command", "/bin/dns"), "*.example.com", "", ""),
+        ((*ACME, "--acme-dns-provider", "hetzner"), "*.example.com", "", ""),
         ((*ACME, "--internal-domain", "example.com"), "*.example.com", "", ""),
         (ACME, "*.example.com", "*.example.com", ""),
         (ACME, "*.example.com", HOST, ""),
@@ -228,3 +229,12 @@ def test_a_route_names_a_page_and_users_by_their_keys_in_the_file(
     assert deployed("second") == ("page" if is_name_taken else "shop_page.2", "shop_staff")
     assert flota("stack", "rollback", "shop").status == 0
     assert working.cluster.service("shop_web").spec.routes[0].error_page == ("page" if is_name_taken else "shop_page")
+
+
+def test_credentials_for_dns_must_be_readable(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+    create = ("secret", "create", "--label", "flota.front-door=dns", "dns", str(file := tmp_path / "dns.env"))
+    file.write_text("TOKEN=example\r\n", "utf-16")
+    refused = flota(*create)
+    assert (refused.status, "it is not text in UTF-8" in refused.err) == (1, True)
+    file.write_text("TOKEN=example\r\n", "utf-8")
+    assert flota(*create).status == 0

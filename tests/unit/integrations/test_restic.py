@@ -36,6 +36,8 @@ def test_a_password_in_a_url_is_refused_and_redacted() -> None:
     ("url", "credentials", "why"),
     [
         ("s3:https://host/b", b"", "S3 needs credentials"),
+        ("s3:https://host/b", b"AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY= # to do", "S3 needs credentials"),
+        ("s3:https://host/b", "AWS_ACCESS_KEY_ID=a".encode("utf-16"), "not text in UTF-8"),
         ("s3:https://host/b", b"AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=", "S3 needs credentials"),
         ("s3:https://host/b", b"AWS_ACCESS_KEY_ID=a\nREGION=b", "line 2"),
         ("sftp://a@host/b", b"hunter2", "a private key"),

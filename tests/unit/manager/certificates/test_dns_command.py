@@ -6,7 +6,10 @@ from pathlib import Path
 import pytest
 
 from flota.manager.certificates import dns_command
-from flota.manager.certificates.dns_command import run, variables
+from flota.manager.certificates.dns_command import run
+from flota.manager.certificates.dns_credentials import masked, variables
+from flota.rpc.errors import InvalidArgument
+from flota.stacks.compose.dotenv import read_variables
 
 
 def program(folder: Path, text: str) -> str:
@@ -31,7 +34,28 @@ def test_the_secret_may_be_written_for_a_shell_or_on_windows() -> None:
 
 
 def test_the_secret_keeps_all_but_one_pair_of_quotes_around_a_value() -> None:
-    assert variables(b'exported=a"\nB=\'"b"\'\nC=a #b\nD=') == {"exported": 'a"', "B": '"b"', "C": "a #b", "D": ""}
+    assert variables(b'exported=a"\nB=\'"b"\'\nD=') == {"exported": 'a"', "B": '"b"', "D": ""}
+
+
+@pytest.mark.parametrize(
+    "line", ["A=b # c", "A=b #c", "A=b#c", "A=#c", "A= # c", "A='b # c' # d", 'A="b"#c', "A=b\t#c"]
+)
+def test_a_comment_is_what_it_is_in_a_dotenv_file(line: str) -> None:
+    assert variables(line.encode()) == read_variables(line, ".env", {})
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-32", "latin-1"])
+def test_another_encoding_is_refused_unless_only_a_comment_has_it(encoding: str) -> None:
+    with pytest.raises(InvalidArgument, match="not text in UTF-8"):
+        variables("A=é\r\n".encode(encoding))
+    assert variables("# é\nA=b # é\n".encode("latin-1")) == {"A": "b"}
+
+
+def test_errors_have_no_credentials(tmp_path: Path) -> None:
+    given = {"KEY": "hmac-sha256:flota:a+b/c=d", "TTL": "60"}
+    assert masked("60: ?key=a%2Bb%2Fc%3Dd", given) == "60: ?key=(hidden)"
+    command = program(tmp_path, "echo wrong: $KEY; exit 1")
+    assert asyncio.run(run(command, "present", "a.", "b", given)).endswith("wrong: (hidden)")
 
 
 def test_a_missing_failing_or_hanging_command_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

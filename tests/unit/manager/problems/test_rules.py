@@ -20,7 +20,7 @@ from flota.manager.problems.tracker import Tracker
 from flota.specs.messages.notifications import TOPICS
 from flota.specs.messages.problems import by_urgency, is_alarm, severity_word, state_word
 from flota.specs.syntax.pairs import split_fields
-from flota.v1.objects_pb2 import Network, Service, Task, VolumeHome
+from flota.v1.objects_pb2 import Network, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.problems_pb2 import Acknowledgement
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.types_pb2 import NodeRole, NodeState, TaskState
@@ -256,6 +256,14 @@ async def test_a_route_without_replicas_is_reported(swarm, spec, replicas, count
     await swarm.add(f'{spec} routes {{ host: "shop.test" }}', replicas, running=replicas)
     line = "warning: route shop.test answers 503: service web has no replicas → flota service scale web=1"
     assert await swarm.said("route-no-backend") == [line] * count
+
+
+@pytest.mark.parametrize(("previous", "earlier", "count"), [(0, 0, 0), (2, 0, 1), (0, 2, 1)])
+async def test_a_route_that_only_shares_its_hosts_is_no_problem(swarm, previous, earlier, count):
+    await swarm.add('annotations { labels { key: "flota.shared-with" value: "pr-*" } } routes { host: "*.a.test" }', 0)
+    await swarm.change(swarm.service("web"), f"previous_spec {{ replicated {{ replicas: {previous} }} }}")
+    await swarm.put(ServiceHistory(id="s1", revisions=[{"spec": {"replicated": {"replicas": earlier}}}]))
+    assert len(await swarm.said("route-no-backend")) == count
 
 
 async def test_a_route_to_a_closed_port_is_reported(swarm):

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 from acme import messages
 
+from flota.manager.certificates.settings import DnsCredentials
 from flota.manager.controllers.acme import client, client_process
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
@@ -86,8 +87,8 @@ async def test_a_failed_challenge_names_the_closed_port(monkeypatch, challenges,
     monkeypatch.setattr(client_process, "_account_job", lambda store, settings: {})
     closed = [{"firewall": "ufw", "first": 23, "last": last_closed}]
     secrets = AsyncMock(store=SimpleNamespace(cluster=None, nodes=[Node(description={"closed_ports": closed})]))
-    settings = SimpleNamespace(dns_command="", profile="", dns_environment={})
+    settings = SimpleNamespace(dns_command="", profile="", dns_provider="", dns_credentials=DnsCredentials())
     with pytest.raises(client_process.Refused) as refused:
-        await client_process.obtain(secrets, settings, "a.test", "")
+        await client_process.obtain(secrets, settings, ["a.test"], "")
     assert refused.value.why.startswith("no answer")
     assert refused.value.why.endswith("ufw allow 80/tcp") == is_named
