@@ -34,4 +34,5 @@ async def run(command: str, action: str, record: str, value: str, environment: M
     if not status:
         return ""
     last = next((line for line in reversed(output.decode(errors="replace").splitlines()) if line.strip()), "")
-    return f"the DNS command {command} {action} ended with {status}: {masked(last, environment).strip()[:300] or 'no output'}"
+    last = masked(last, environment).strip()[:300]
+    return f"the DNS command {command} {action} ended with {status}: {last or 'no output'}"

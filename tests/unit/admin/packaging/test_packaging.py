@@ -132,6 +132,16 @@ def test_postinst_keeps_a_former_version_only_while_a_command_runs_it(tmp_path: 
     assert left_by_postinst() == ["3", "current", "package"]
 
 
+def test_of_amazons_apis_only_route_53_is_packaged(tmp_path: Path, monkeypatch) -> None:
+    kept = ["botocore/client.py", "botocore/data/endpoints.json", "botocore/data/route53/1/service-2.json.gz"]
+    dropped = ["botocore/data/route53domains/1/service-2.json.gz", "boto3/data/s3/1/resources-1.json"]
+    for name in (*kept, *dropped):
+        (file := tmp_path / "libraries" / name).parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+    monkeypatch.setattr(libraries, "_install", lambda *_: None)
+    assert list(libraries.fetch_libraries("amd64", tmp_path)) == kept
+
+
 def test_the_requirements_match_uv_export() -> None:
     export = [UV, "export", "--frozen", "--no-dev", "--no-emit-project", "--project", ROOT]
     exported = subprocess.run(export, capture_output=True, text=True, check=True).stdout

@@ -12,7 +12,7 @@ import pytest
 
 def asked(server: str) -> str:
     """Run the client against `server` and return its error message."""
-    order = {"server": server, "server_root": "", "email": "", "account_key": "", "host": "a.example.com", "dns": False}
+    order = {"server": server, "server_root": "", "email": "", "account_key": "", "hosts": ["a.example.com"]}
     command = [sys.executable, "-P", "-m", "flota.manager.controllers.acme.client"]
     said = subprocess.run(
         command, input=json.dumps(order) + "\n", capture_output=True, text=True, timeout=60, check=True
