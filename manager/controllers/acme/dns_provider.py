@@ -44,7 +44,8 @@ class Provider:
     def _change(self, zone: str, what: str, change: Callable[[Any], object]) -> None:
         # With `resolve_zone_name`, the library needs no list of suffixes. ddns reads the zone from its own section.
         options = {"provider_name": self._name, "domain": zone, "resolve_zone_name": True, self._name: {"domain": zone}}
-        config = ConfigResolver().with_dict(options).with_env().with_dict({"ttl": _TTL})
+        config = ConfigResolver()  # type: ignore[no-untyped-call]
+        config.with_dict(options).with_env().with_dict({"ttl": _TTL})
         errors = io.StringIO()
         try:
             # Some providers print, and standard output carries the messages to the manager.
