@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from flota.base.background import cancel
 from flota.manager.certificates.certificate_info import read
 from flota.manager.controllers.acme import client_process
-from flota.specs.routing.reverse_proxy import CERTIFICATE, DNS, PURPOSE
+from flota.specs.routing.reverse_proxy import CERTIFICATE, DNS, ISSUER, PURPOSE
 from tests.certificates import certificate_for
 from tests.cluster.reverse_proxy.bind import KEY, bind
 from tests.cluster.reverse_proxy.cloudflare import cloudflare
@@ -138,3 +138,12 @@ async def test_a_stored_secret_that_cannot_be_read_fails_the_order(way):
     await leader.configure(server_url="https://127.0.0.1:1/dir", **way)
     assert 200 < await leader.settle() <= 300
     assert leader.problems[WILDCARD].startswith("secret old: the credentials cannot be read: it is not text in UTF-8")
+
+
+@pytest.mark.parametrize(("hosts", "stays"), [((WILDCARD, NAME), True), ((WILDCARD,), False)])
+async def test_a_replaced_wildcard_stays_while_its_parent_name_needs_it(hosts, stays):
+    leader = await Leader.of(*hosts)
+    await leader.add("due", certificate_for(NAME, WILDCARD, days=(-80, 10)), {PURPOSE: CERTIFICATE, ISSUER: "acme"})
+    await leader.add("own", certificate_for(WILDCARD, days=(-1, 89)), {PURPOSE: CERTIFICATE})
+    await leader.settle()
+    assert ("due" in leader.names) == stays

@@ -238,3 +238,16 @@ def test_credentials_for_dns_must_be_readable(swarm: Daemon, flota: Flota, tmp_p
     assert (refused.status, "it is not text in UTF-8" in refused.err) == (1, True)
     file.write_text("TOKEN=example\r\n", "utf-8")
     assert flota(*create).status == 0
+
+
+def test_a_dns_provider_replaces_a_command_and_keeps_its_last_secret(
+    swarm: Daemon, flota: Flota, tmp_path: Path
+) -> None:
+    assert flota(*ACME, "--acme-dns-command", "/bin/dns").status == 0
+    assert "allowed are aliyun, " in flota(*ACME, "--acme-dns-provider", "nobody").err
+    assert "add --acme-dns-command ''" in flota(*ACME, "--acme-dns-provider", "ovh").err
+    assert flota(*ACME, "--acme-dns-provider", "ovh", "--acme-dns-command", "").status == 0
+    (file := tmp_path / "dns.env").write_text("A=b")
+    for name, status in (("old", 1), ("new", 0)):
+        assert flota("secret", "create", "--label", "flota.front-door=dns", name, str(file)).status == 0
+        assert flota("secret", "rm", "old").status == status
