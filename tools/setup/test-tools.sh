@@ -54,9 +54,12 @@ fetch_program containerd /usr/bin/containerd dockerd/containerd
 fetch_program containerd /usr/bin/containerd-shim-runc-v2 dockerd/containerd-shim-runc-v2
 fetch_program openssh-server /usr/sbin/sshd ssh/sshd
 fetch_program haproxy /usr/sbin/haproxy haproxy/haproxy
-[ -x .cache/haproxy-13/haproxy ] || tools/setup/debian-13.sh "$PWD/.cache/haproxy-13" /usr/sbin/haproxy haproxy libcrypt1 \
-  libgcc-s1 libjemalloc2 liblua5.4-0 libopentracing-c-wrapper0t64 libopentracing1 libpcre2-8-0 libssl3t64 libstdc++6 libzstd1 \
-  zlib1g >/dev/null 2>&1 || say "Debian 13's haproxy is unavailable"
+haproxy=(/usr/sbin/haproxy haproxy libcrypt1 libgcc-s1 libjemalloc2 liblua5.4-0 libopentracing-c-wrapper0t64 libopentracing1
+  libpcre2-8-0 libssl3t64 libstdc++6 libzstd1 zlib1g)
+[ -x .cache/haproxy-13/haproxy ] || tools/setup/debian-13.sh "$PWD/.cache/haproxy-13" "${haproxy[@]}" >/dev/null 2>&1 \
+  || say "Debian 13's haproxy is unavailable"
+[ -x .cache/haproxy-newest/haproxy ] || DEBIAN_SUITE="sid experimental" tools/setup/debian-13.sh "$PWD/.cache/haproxy-newest" \
+  "${haproxy[@]}" >/dev/null 2>&1 || say "Debian's newest haproxy is unavailable"
 # Debian 12's pebble does not support ACME Renewal Information (ARI).
 [ -x .cache/pebble/pebble ] || tools/setup/debian-13.sh "$PWD/.cache/pebble" /usr/bin/pebble pebble >/dev/null 2>&1 \
   || say "Debian 13's pebble is unavailable"

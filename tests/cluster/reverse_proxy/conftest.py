@@ -1,4 +1,4 @@
-"""The HAProxy of each supported Debian, for tests on loopback."""
+"""The HAProxy of each supported Debian, and the newest, for tests on loopback."""
 
 import os
 import shutil
@@ -12,7 +12,7 @@ from tests.cluster.reverse_proxy.loopback import ReverseProxy, serving
 from tests.needs import TOOLS, require
 
 
-@pytest.fixture(params=["haproxy", "haproxy-13"])
+@pytest.fixture(params=["haproxy", "haproxy-13", "haproxy-newest"])
 def haproxy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Put each HAProxy version first in PATH in turn."""
     require(request.param)

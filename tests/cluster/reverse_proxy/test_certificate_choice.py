@@ -26,7 +26,7 @@ def shown(path: Path, host: str) -> str:
             return ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True))
 
 
-@pytest.mark.parametrize("program", ["haproxy", "haproxy-13"])
+@pytest.mark.parametrize("program", ["haproxy", "haproxy-13", "haproxy-newest"])
 def test_clients_get_a_valid_certificate_whenever_one_exists(program: str, tmp_path: Path) -> None:
     require(program)
     past, future = (-9, -1), (1, 90)
