@@ -29,6 +29,8 @@ _log = structlog.get_logger("gateway")
 # Seconds for open requests to finish at shutdown.
 _GRACE = 1.0
 _LINE = 1 << 16
+# What Go's server, and thus Docker, reads of a request's head. dockerode repeats a whole spec in the query or a header.
+_MAX_HEAD_BYTES = (1 << 20) + 4096
 
 
 class Activity:
@@ -92,6 +94,8 @@ async def _runner(stack: AsyncExitStack, app: web.Application, idle: float) -> w
         handler_cancellation=True,
         shutdown_timeout=_GRACE,
         keepalive_timeout=idle,
+        max_line_size=_MAX_HEAD_BYTES,
+        max_field_size=_MAX_HEAD_BYTES,
     )
     await runner.setup()
 

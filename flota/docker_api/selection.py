@@ -95,6 +95,7 @@ def _port(wanted: FilterValues, one: Container) -> bool:
 
 CONTAINERS: Table[Container] = {
     "ancestor": lambda wanted, one: one.local.image_id in wanted.get("ancestor"),
+    "annotation": lambda wanted, one: wanted.labels("annotation", container.annotations(one.local)),
     "before": lambda wanted, one: _older(wanted, "before", one.made),
     "exited": _exited,
     "expose": _port,

@@ -8,6 +8,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from flota.specs.containers.runtimes import DEFAULT_RUNTIMES
 from flota.specs.rules.templates import escaped, is_foreign_template
 from flota.specs.syntax.units import format_size
 
@@ -177,7 +178,8 @@ COMPARED: Mapping[str, Field] = {
     "HostConfig.Devices": Field("devices", _devices),
     "HostConfig.DeviceCgroupRules": Field("device rules", _names),
     "HostConfig.DeviceRequests": Field("request for GPUs or other devices", lambda requests: _text(bool(requests))),
-    "HostConfig.Runtime": Field("runtime", _unless("runc", "io.containerd.runc.v2")),
+    "HostConfig.Runtime": Field("runtime", _unless(*DEFAULT_RUNTIMES)),
+    "HostConfig.Umask": Field("umask", lambda mask: "" if mask is None else f"{mask:04o}"),
     "HostConfig.PidMode": Field("PID namespace"),
     "HostConfig.IpcMode": Field("IPC namespace", _unless("private", "shareable")),
     "HostConfig.UTSMode": Field("UTS namespace"),

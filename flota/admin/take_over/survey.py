@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 from flota.admin.take_over.docker import Docker
 from flota.admin.take_over.facts import DockerImage, Facts, containers_of
@@ -147,14 +148,25 @@ async def _read_services(session: Session, facts: Facts) -> None:
     facts.placed_elsewhere = {names[task.service_id] for task in tasks if task.node_id not in ("", facts.node.id)}
 
 
-async def _image(session: Session, docker: Docker, spec: ServiceSpec, facts: Facts) -> DockerImage | None:
-    """Return the image that Docker runs for a service. Its tag may have moved since, even to another major version."""
+async def dockers_image(docker: Docker, spec: ServiceSpec, facts: Facts) -> Any:
+    """Return the description of Docker's image for a service, or None if Docker has none.
+
+    The image that a container runs comes first, because its tag may have moved since, even to another major version.
+    The tag comes next: containerd's image store drops an image when a build moves its tag, even under a container.
+    """
     name = spec.task.container.image
-    reference = name
-    for container in containers_of(spec, facts):
-        if facts.stack.build_of(spec) is not None or image_key(container.image_name) == image_key(name):
-            reference = container.image_id
-    described = await docker.image(reference)
+    is_built = facts.stack.build_of(spec) is not None
+    containers = [one for one in containers_of(spec, facts) if is_built or image_key(one.image_name) == image_key(name)]
+    references = [*(one.image_id for one in reversed(containers)), *(one.image_name for one in containers), name]
+    for reference in dict.fromkeys(references):
+        if (described := await docker.image(reference)) is not None:
+            return described
+    return None
+
+
+async def _image(session: Session, docker: Docker, spec: ServiceSpec, facts: Facts) -> DockerImage | None:
+    name = spec.task.container.image
+    described = await dockers_image(docker, spec, facts)
     if described is None:
         return None
     wanted = ImageReference.parse(name)

@@ -21,6 +21,7 @@ from flota.docker_api.http import Call, Route, answer, nothing
 from flota.docker_api.streams import Hijacked
 from flota.docker_api.translation import container
 from flota.docker_api.translation.fields import Fields
+from flota.docker_api.translation.host_options import console_size
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.specs.syntax.detach_keys import Detaching
 from flota.v1.tasks_pb2 import (
@@ -109,8 +110,7 @@ async def create(call: Call) -> web.StreamResponse:
 
 
 def _set_size(start: ExecStart, given: Fields) -> None:
-    size = given.items("ConsoleSize")
-    if len(size) == 2 and all(isinstance(one, int) and 0 < one < 65536 for one in size):
+    if size := console_size(given):
         start.size.rows, start.size.columns = size
 
 

@@ -157,8 +157,7 @@ class _Encoder:
         for source, time, _, data in lines:
             text = (details[source] if has_prefix else self._breaks.before(source)) + data
             if self._timestamps:
-                # Docker omits the trailing zeros of the fraction.
-                text = b"%bZ %b" % (stamp(time).rstrip(b"0Z").rstrip(b"."), text)
+                text = b"%b %b" % (stamp(time), text)
             if has_prefix and source.unfinished:
                 # Docker's client expects every frame to begin with the prefix, so end the line at once.
                 text += b"\n"
@@ -170,10 +169,10 @@ class _Encoder:
         if not self._details:
             return b""
         if self._attributes is not None:
-            pairs = list(self._attributes.items())
+            pairs = sorted(self._attributes.items())
         else:
             pairs = sorted([*_task_of(source), *self.task_attributes.get(source.task_id, {}).items()])
-        return ",".join(f"{key}={quote_plus(value)}" for key, value in pairs).encode() + b" "
+        return ",".join(f"{quote_plus(key)}={quote_plus(value)}" for key, value in pairs).encode() + b" "
 
     def error(self, error: grpc.aio.AioRpcError) -> bytes:
         """Encode the reason why the stream ends early, as Docker does."""

@@ -137,6 +137,7 @@ async def update(call: Call) -> web.StreamResponse:
     if rollback == "previous":
         request.rollback = UpdateServiceRequest.ROLLBACK_PREVIOUS
     else:
+        _check_login_source(call)
         given = await call.body()
         request.spec.CopyFrom(requests.service_spec(given))
         warnings += clean_service(request.spec)
@@ -164,6 +165,13 @@ async def update(call: Call) -> web.StreamResponse:
         done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)
     return answer({"Warnings": [*warnings, *done.warnings] or None})
+
+
+def _check_login_source(call: Call) -> None:
+    """Refuse an update that asks for the previous spec's login. Before API 1.28, that was the only rollback."""
+    source = call.query("registryAuthFrom")
+    if source not in ("", "spec") and not call.registry_auth() and call.version >= (1, 28):
+        raise InvalidArgument.of("registryAuthFrom", source, "spec is needed, or else rollback=previous")
 
 
 def _take_login(call: Call, spec: ServiceSpec) -> list[str]:

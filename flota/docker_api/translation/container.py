@@ -1,5 +1,6 @@
 """Formats a local container, a task's or a standalone one, for Docker's container list. Pure."""
 
+import json
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -8,6 +9,7 @@ from flota.specs import ids
 from flota.specs.containers.container_labels import container_labels
 from flota.specs.containers.container_settings import command_words, entrypoint_words
 from flota.specs.docker_api.responses import endpoint_id, mac_on
+from flota.specs.docker_api.shapes import some
 from flota.specs.docker_api.values import word
 from flota.specs.networks.network_options import HOST, SHARED
 from flota.specs.task_states import is_terminal, task_name
@@ -116,10 +118,20 @@ def listed(local: Local, networks: Mapping[str, Network], now: float) -> Json:
         "Labels": container_labels(task),
         "State": state,
         "Status": words if state != "running" else words + _CHECKED[checked],
-        "HostConfig": {"NetworkMode": network_mode(task)},
+        "HostConfig": {"NetworkMode": network_mode(task), **some(Annotations=annotations(local))},
         "NetworkSettings": {"Networks": endpoints(task, networks)},
         "Mounts": mounts(task),
     }
+
+
+def as_asked(plain: PlainContainer | None, part: str) -> Json:
+    """Return the remembered fields of the request's Config or HostConfig; empty for a task."""
+    return json.loads(plain.asked).get(part, {}) if plain is not None and plain.asked else {}
+
+
+def annotations(local: Local) -> Mapping[str, str]:
+    found: Mapping[str, str] = as_asked(local.plain, "HostConfig").get("Annotations", {})
+    return found
 
 
 def only_exposed(local: Local) -> list[str]:

@@ -1,7 +1,7 @@
 """Validates and converts parts of the ContainerSpec that Docker's clients send."""
 
 from flota.docker_api.translation.fields import Fields
-from flota.rpc.errors import Unsupported
+from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.docker_api.docker_json import from_json
 from flota.v1 import types_pb2 as types
 
@@ -29,6 +29,7 @@ def refuse_unsupported(given: Fields) -> None:
             if privileges.part(name).raw(field) not in (None, "", False, "default"):
                 raise Unsupported(f"{privileges.at(name)}.{field} is not supported")
     for each in given.parts("Mounts"):
+        _check_recursion(each)
         if (options := each.part("TmpfsOptions")).raw("Options"):
             raise Unsupported(f"{options.at('Options')} is not supported: a tmpfs of a service has a size and a mode")
     for each in [*given.parts("Secrets"), *given.parts("Configs")]:
@@ -45,6 +46,15 @@ def health_config(given: Fields) -> types.HealthConfig:
 
 def mount(given: Fields) -> types.Mount:
     """One entry of Mounts."""
+    _check_recursion(given)
     made = types.Mount()
     from_json(given, made)
     return made
+
+
+def _check_recursion(given: Fields) -> None:
+    """Refuse ReadOnlyForceRecursive for a mount that stays writable. Other read-only mounts are recursive anyway."""
+    options = given.part("BindOptions")
+    if options.flag("ReadOnlyForceRecursive") and (options.flag("ReadOnlyNonRecursive") or not given.flag("ReadOnly")):
+        needed = "ReadOnly is needed, without ReadOnlyNonRecursive"
+        raise InvalidArgument.of(options.at("ReadOnlyForceRecursive"), True, needed)

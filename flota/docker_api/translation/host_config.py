@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from flota.docker_api.translation.container import Local, network_mode, program
+from flota.docker_api.translation.container import Local, as_asked, network_mode, program
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_options import THROTTLES
 from flota.specs.containers.host_lines import DOMAIN
@@ -113,7 +113,6 @@ _AS_ASKED: Mapping[str, type] = {
     "DnsOptions": list,
     "DnsSearch": list,
     "ExtraHosts": list,
-    "Annotations": dict,
     "DeviceRequests": list,
     "DeviceCgroupRules": list,
     "Devices": list,
@@ -146,6 +145,8 @@ def asked_to_remember(given: Fields, host: Fields, bare: Sequence[str] | None = 
         "Config": _kept(given, _CONFIG_AS_ASKED) | program,
         "HostConfig": _kept(host, _AS_ASKED),
     }
+    if annotations := host.labels("Annotations"):
+        kept["HostConfig"]["Annotations"] = annotations
     if host.has("Init"):
         kept["HostConfig"]["Init"] = host.flag("Init")
     if given.has("StopTimeout"):
@@ -157,7 +158,7 @@ def asked_to_remember(given: Fields, host: Fields, bare: Sequence[str] | None = 
 
 def asked_after_update(plain: PlainContainer, changed: Mapping[str, int]) -> tuple[bytes, Fields]:
     """Apply `changed` to the stored request's HostConfig. Return the serialized request and the new HostConfig."""
-    host = _asked(plain, "HostConfig") | dict(changed)
+    host = as_asked(plain, "HostConfig") | dict(changed)
     kept = {"Config": config_as_asked(plain), "HostConfig": host}
     return json.dumps(kept, separators=(",", ":")).encode(), Fields(host)
 
@@ -167,13 +168,9 @@ def _kept(given: Fields, names: Mapping[str, type]) -> Json:
     return {name: value for name, kind in names.items() if (value := given.raw(name)) and type(value) is kind}
 
 
-def _asked(plain: PlainContainer | None, part: str) -> Json:
-    return json.loads(plain.asked).get(part, {}) if plain is not None and plain.asked else {}
-
-
 def config_as_asked(plain: PlainContainer | None) -> Json:
     """The fields of Config as requested; empty for a task."""
-    return _asked(plain, "Config")
+    return as_asked(plain, "Config")
 
 
 def with_image(local: Local, image: Mapping[str, Any]) -> Local:
@@ -206,7 +203,7 @@ def host_config(task: Task, plain: PlainContainer | None) -> Json:
         shown |= {name: _USUAL[name] for name in ("Binds", "PortBindings")}
         if "Domainname" in config_as_asked(plain):
             shown["Sysctls"] = {name: value for name, value in spec.sysctls.items() if name != DOMAIN} or None
-    shown |= _asked(plain, "HostConfig")
+    shown |= as_asked(plain, "HostConfig")
     if spec.privileged:
         shown |= {"MaskedPaths": None, "ReadonlyPaths": None}
     if (mode := network_mode(task)).startswith(SHARED):
@@ -214,6 +211,8 @@ def host_config(task: Task, plain: PlainContainer | None) -> Json:
         shown["NetworkMode"] = mode
     if plain is not None and plain.options.pid_namespace_of:
         shown["PidMode"] = SHARED + plain.options.pid_namespace_of
+    if plain is not None and plain.options.HasField("umask"):
+        shown["Umask"] = plain.options.umask
     period, quota = shown["CpuPeriod"], shown["CpuQuota"]
     return shown | {
         "RestartPolicy": _restart_policy(plain),

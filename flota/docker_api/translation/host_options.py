@@ -1,6 +1,6 @@
 """Converts the HostConfig fields that only standalone containers have to HostOptions. Pure."""
 
-from flota.docker_api.translation.fields import UINT64, Fields
+from flota.docker_api.translation.fields import UINT32, UINT64, Fields
 from flota.rpc.errors import InvalidArgument
 from flota.specs.errors import BadValue
 from flota.specs.networks.network_options import SHARED
@@ -15,13 +15,26 @@ THROTTLES = {
 }
 
 
-def host_options(host: Fields) -> HostOptions:
+def console_size(given: Fields) -> tuple[int, int] | None:
+    """Return the rows and columns in ConsoleSize. Clients without a terminal send zeros."""
+    match given.items("ConsoleSize"):
+        case [int(rows), int(columns)] if 0 < rows < 1 << 16 and 0 < columns < 1 << 16:
+            return rows, columns
+    return None
+
+
+def host_options(host: Fields, *, has_terminal: bool = False) -> HostOptions:
     """Parse the options. The caller must resolve `pid_namespace_of` to a container id. Raises InvalidArgument."""
     options = HostOptions(
         device_rules=host.texts("DeviceCgroupRules"),
         host_cgroup_namespace=host.text("CgroupnsMode") == "host",
         no_shared_memory=host.text("IpcMode") == "none",
     )
+    if host.has("Umask"):
+        # umask(2) uses only the permission bits.
+        options.umask = host.number("Umask", UINT32) & 0o777
+    if has_terminal and (size := console_size(host)):
+        options.terminal_rows, options.terminal_columns = size
     for rule in options.device_rules:
         try:
             parse_device_rule(rule)

@@ -73,7 +73,7 @@ def plain_container(
     task = made.task
     task.service_annotations.name = name.removeprefix("/")
     task.spec.CopyFrom(_task_spec(given, host, image, lent))
-    if (options := host_options(host)).ByteSize():
+    if (options := host_options(host, has_terminal=given.flag("Tty"))).ByteSize():
         made.options.CopyFrom(options)
     if options.pid_namespace_of:
         task.spec.container.pid = ""

@@ -11,6 +11,7 @@ from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.host_options import THROTTLES
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.containers.masked_paths import MASKED, READ_ONLY
+from flota.specs.containers.runtimes import DEFAULT_RUNTIMES
 from flota.specs.networks.mac_addresses import mac_of
 from flota.specs.networks.network_options import (
     BINDING_OPTION,
@@ -23,6 +24,7 @@ from flota.specs.networks.network_options import (
     TRUE,
 )
 from flota.specs.syntax.security_options import security_options
+from flota.v1.containers_pb2 import HostOptions
 
 _OF_WINDOWS = ("CpuCount", "CpuPercent", "IOMaximumIOps", "IOMaximumBandwidth")
 # Name in HostConfig → values that change nothing.
@@ -40,8 +42,7 @@ _HOST: Mapping[str, tuple[Any, ...]] = {
     "CpuRealtimePeriod": (0,),
     "CpuRealtimeRuntime": (0,),
     "OomKillDisable": (False,),
-    # Docker's names for the default runtime, and flota's.
-    "Runtime": ("", "runc", "io.containerd.runc.v2", "crun"),
+    "Runtime": ("", *DEFAULT_RUNTIMES),
     **dict.fromkeys(_OF_WINDOWS, (0,)),
 }
 # Fields that `docker update` cannot change.
@@ -88,6 +89,13 @@ def refuse_of_endpoint(endpoint: Fields) -> None:
 def refuse_of_update(given: Fields) -> None:
     """Check POST /containers/{id}/update. Raises Unsupported."""
     _refuse_others(given, {**_HOST, **_FIXED})
+
+
+def refuse_cleared_limits(given: Fields, options: HostOptions) -> None:
+    """Check an update of API 1.55 or later, in which an empty list removes a container's I/O limits."""
+    for name, kind in THROTTLES.items():
+        if given.raw(name) == [] and any(throttle.kind == kind for throttle in options.throttles):
+            _refuse(given, name, [])
 
 
 def refuse_of_bridge(given: Fields) -> None:

@@ -226,6 +226,9 @@ class HostOptions(_message.Message):
     PID_NAMESPACE_OF_FIELD_NUMBER: _builtins.int
     PID_NAMESPACE_PATH_FIELD_NUMBER: _builtins.int
     NO_SHARED_MEMORY_FIELD_NUMBER: _builtins.int
+    UMASK_FIELD_NUMBER: _builtins.int
+    TERMINAL_ROWS_FIELD_NUMBER: _builtins.int
+    TERMINAL_COLUMNS_FIELD_NUMBER: _builtins.int
     host_cgroup_namespace: _builtins.bool
     """The container shares the host's cgroup namespace."""
     pid_namespace_of: _builtins.str
@@ -234,6 +237,11 @@ class HostOptions(_message.Message):
     """The path of the shared PID namespace; set at each start."""
     no_shared_memory: _builtins.bool
     """Nothing is mounted at /dev/shm."""
+    umask: _builtins.int
+    """The umask of the container's processes, also of exec commands and health checks. If unset, the runtime's 022."""
+    terminal_rows: _builtins.int
+    """The size of the container's terminal at its start; 0 if unknown."""
+    terminal_columns: _builtins.int
     @_builtins.property
     def device_rules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Additional devices that the container may open or create, as TYPE MAJOR:MINOR PERMISSIONS."""
@@ -249,12 +257,17 @@ class HostOptions(_message.Message):
         pid_namespace_of: _builtins.str = ...,
         pid_namespace_path: _builtins.str = ...,
         no_shared_memory: _builtins.bool = ...,
+        umask: _builtins.int | None = ...,
+        terminal_rows: _builtins.int = ...,
+        terminal_columns: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_umask", b"_umask", "umask", b"umask"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["device_rules", b"device_rules", "host_cgroup_namespace", b"host_cgroup_namespace", "no_shared_memory", b"no_shared_memory", "pid_namespace_of", b"pid_namespace_of", "pid_namespace_path", b"pid_namespace_path", "throttles", b"throttles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_umask", b"_umask", "device_rules", b"device_rules", "host_cgroup_namespace", b"host_cgroup_namespace", "no_shared_memory", b"no_shared_memory", "pid_namespace_of", b"pid_namespace_of", "pid_namespace_path", b"pid_namespace_path", "terminal_columns", b"terminal_columns", "terminal_rows", b"terminal_rows", "throttles", b"throttles", "umask", b"umask"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__umask: _TypeAlias = _typing.Literal["umask"]  # noqa: Y015
+    _WhichOneofArgType__umask: _TypeAlias = _typing.Literal["_umask", b"_umask"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__umask) -> _WhichOneofReturnType__umask | None: ...
 
 Global___HostOptions: _TypeAlias = HostOptions  # noqa: Y015
 

@@ -44,6 +44,7 @@ def process_of(config: dict[str, Any], wanted: Execution, root: Path, available:
     if wanted.directory and not wanted.directory.startswith("/"):
         raise BadContainer(f"invalid workdir {wanted.directory!r}: an absolute path is needed")
     result: dict[str, Any] = dict(base) | {"args": list(wanted.command), "terminal": wanted.terminal}
+    result.pop("consoleSize", None)
     if wanted.directory:
         result["cwd"] = wanted.directory
     values = {name: value for name, _, value in (entry.partition("=") for entry in base["env"])}
@@ -55,7 +56,7 @@ def process_of(config: dict[str, Any], wanted: Execution, root: Path, available:
     if account.uid != base["user"]["uid"]:
         values["HOME"] = annotations.get(bundle.HOME) or account.home
     held = bounding if account.uid == 0 or wanted.privileged else []
-    result["user"] = {"uid": account.uid, "gid": account.gid, "additionalGids": list(account.groups)}
+    result["user"] = base["user"] | {"uid": account.uid, "gid": account.gid, "additionalGids": list(account.groups)}
     if wanted.terminal and account.uid not in (0, base["user"]["uid"]):
         # crun gives the terminal to the container's own user. Without its group, opening /dev/stderr would fail.
         result["user"]["additionalGids"].append(bundle.TERMINAL_GROUP)

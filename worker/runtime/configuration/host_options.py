@@ -30,6 +30,10 @@ def add(config: dict[str, Any], options: HostOptions) -> None:
         resources["devices"].append({"allow": True} | {k: v for k, v in rule._asdict().items() if v is not None})
     for throttle in options.throttles:
         resources.setdefault("blockIO", {}).setdefault(_THROTTLES[throttle.kind], []).append(_limit(throttle))
+    if options.HasField("umask"):
+        config["process"]["user"]["umask"] = options.umask
+    if options.terminal_rows:
+        config["process"]["consoleSize"] = {"height": options.terminal_rows, "width": options.terminal_columns}
     if options.no_shared_memory:
         config["mounts"] = [one for one in config["mounts"] if (one["destination"], one["source"]) != _SHARED_MEMORY]
     if options.host_cgroup_namespace:

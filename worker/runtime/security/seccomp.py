@@ -15,9 +15,18 @@ _EPERM, _ENOSYS = 1, 38
 _ADMIN = "CAP_SYS_ADMIN"
 # CLONE_NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID, NEWNET, NEWNS
 _NEW_NAMESPACES = 0x7E020000
-# Blocked socket families. AF_ALG (the kernel's ciphers) has had privilege escalation bugs. AF_VSOCK bypasses network
-# namespaces and reaches the host of a virtual machine.
-_AF_ALG, _AF_VSOCK = 38, 40
+# The last socket family of linux/socket.h, AF_MCTP. Larger numbers are denied, also because the kernel would ignore
+# their upper 32 bits.
+_LAST_FAMILY = 45
+_DENIED_FAMILIES = {
+    # Linux has removed these. Older kernels still load their unmaintained modules on demand.
+    "AX25": 3, "IPX": 4, "APPLETALK": 5, "NETROM": 6, "ROSE": 11, "DECnet": 12, "ECONET": 19, "ATMSVC": 20, "IRDA": 23,
+    "WANPIPE": 25, "ISDN": 34, "CAIF": 37,
+    # The kernel's ciphers have had privilege escalation bugs.
+    "ALG": 38,
+    # It bypasses network namespaces, and reaches the host of a virtual machine.
+    "VSOCK": 40,
+}  # fmt: skip
 # Allowed personality(2) values: Linux, 32-bit, old release number, both combined, and the query value.
 _PERSONALITIES = (0x0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)
 _ARCHITECTURES = {
@@ -43,10 +52,8 @@ def _profile(capabilities: frozenset[str], architecture: str) -> dict[str, Any]:
         # A filter cannot read clone3's flags, which are behind a pointer. Without a rule, clone3 fails with ENOSYS, and
         # libraries fall back to clone.
         _rule("SCMP_ACT_ERRNO", known - allowed - {"clone", "clone3"}),
-        _rule("SCMP_ACT_ALLOW", ["socket"], _argument("LT", _AF_ALG)),
-        _rule("SCMP_ACT_ALLOW", ["socket"], _argument("EQ", _AF_ALG + 1)),
-        _rule("SCMP_ACT_ALLOW", ["socket"], _argument("GT", _AF_VSOCK)),
-        *(_rule("SCMP_ACT_ERRNO", ["socket"], _argument("EQ", family)) for family in (_AF_ALG, _AF_VSOCK)),
+        *map(_socket_rule, range(_LAST_FAMILY + 1)),
+        _rule("SCMP_ACT_ERRNO", ["socket"], _argument("GT", _LAST_FAMILY)),
         *(_rule("SCMP_ACT_ALLOW", ["personality"], _argument("EQ", one)) for one in _PERSONALITIES),
     ]
     if _ADMIN not in capabilities:
@@ -57,6 +64,11 @@ def _profile(capabilities: frozenset[str], architecture: str) -> dict[str, Any]:
     if architecture in _ARCHITECTURES:
         result["architectures"] = _ARCHITECTURES[architecture]
     return result
+
+
+def _socket_rule(family: int) -> dict[str, Any]:
+    action = "SCMP_ACT_ERRNO" if family in _DENIED_FAMILIES.values() else "SCMP_ACT_ALLOW"
+    return _rule(action, ["socket"], _argument("EQ", family))
 
 
 def _rule(action: str, names: Collection[str], *arguments: dict[str, Any]) -> dict[str, Any]:
