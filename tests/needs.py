@@ -65,6 +65,8 @@ TOOLS: dict[str, Path | str] = {
     "wireguard-go": "wireguard-go",
     "zsh": "zsh",
 }
+# From the oldest to the newest.
+HAPROXIES = ("haproxy", "haproxy-13", "haproxy-newest")
 # Their numbers in capabilities(7). Root in a container lacks these by default.
 CAPABILITIES = {"CAP_DAC_READ_SEARCH": 2, "CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21, "CAP_SYS_NICE": 23}
 # `make test` installs no other program. A test that declares another runs in `make test-slow`.

@@ -62,8 +62,9 @@ class Streaming:
         await self.response.write(data)
 
     async def line(self, *values: Any) -> None:
-        """Write one line of JSON for each value."""
-        await self.write("".join(json.dumps(value, separators=(",", ":")) + "\r\n" for value in values).encode())
+        """Write one line of JSON for each value. As in Docker, only the lines of progress end with CR LF."""
+        end = "\r\n" if self._reports_errors else "\n"
+        await self.write("".join(json.dumps(value, separators=(",", ":")) + end for value in values).encode())
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -120,7 +121,8 @@ class Hijacked:
         if "upgrade" in request.headers.get("Connection", "").lower():
             head = f"HTTP/1.1 101 UPGRADED\r\nContent-Type: {content_type}\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n"
         else:
-            head = f"HTTP/1.1 200 OK\r\nContent-Type: {content_type}\r\n"
+            # Here Docker names this type also for a multiplexed stream.
+            head = f"HTTP/1.1 200 OK\r\nContent-Type: {RAW}\r\n"
         head += "".join(f"{name}: {value}\r\n" for name, value in call.headers.items())
         transport.set_protocol(hijacked._protocol)
         transport.write(f"{head}\r\n".encode())

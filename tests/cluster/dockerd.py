@@ -41,3 +41,9 @@ def daemon_command(lab: str, programs: Sequence[Path] = ()) -> str:
         f"{search_path}exec dockerd --data-root {layout.STATE}/{lab}/$(hostname)/docker --exec-root /run/docker "
         "--pidfile /run/docker.pid -H unix:///run/docker.sock"
     )
+
+
+def isolated_daemon_command(lab: str, programs: Sequence[Path]) -> str:
+    """Return the command for a dockerd beside flota. dockerd writes to /etc/docker and /opt, so it gets its own."""
+    private = "for each in /etc/docker /opt; do [ ! -d $each ] || mount -t tmpfs none $each; done"
+    return shlex.join(["unshare", "--mount", "sh", "-c", f"{private}; {daemon_command(lab, programs)} --dns 127.0.0.1"])

@@ -13,7 +13,9 @@ from tests.certificates import certificate_for
 from tests.cluster.reverse_proxy.loopback import APR1, ReverseProxy, service, serving, shows, state_of
 
 
-def test_new_routes_and_certificates_need_no_new_process(front: ReverseProxy, program: int) -> None:
+def test_new_routes_and_certificates_need_no_new_process(
+    front: ReverseProxy, haproxy: tuple[int, int], program: int
+) -> None:
     spares = Spares(front.proxy.directory / "spares")
     # Guarded paths and routers have maps of their own, which name all routes.
     services = [
@@ -49,9 +51,9 @@ def test_new_routes_and_certificates_need_no_new_process(front: ReverseProxy, pr
         front.run(successor.restore(wanted))
         assert successor.pid == pid
 
-        # HAProxy refuses a command that exceeds its buffer, so this certificate needs a new process.
+        # HAProxy refuses a command that exceeds its buffer, so this certificate needs a new process. 3.4 takes it.
         certificates["large"] = certificate_for(*(f"h{number}.large.test" for number in range(1500)))
-        assert serve() != pid
+        assert (serve() == pid) == (haproxy >= (3, 4))
         assert shows(front, "h1499.large.test", certificates["large"])
         assert front.ask("https://new.test").seen["port"] == other
         del services[-1]

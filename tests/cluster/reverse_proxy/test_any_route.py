@@ -126,7 +126,7 @@ async def why_refused(state: State, directory: Path) -> str:
 @given(
     st.lists(st.fixed_dictionaries({}, optional=OPTIONS), min_size=5, max_size=5), st.sampled_from([0, LARGEST_PAGE])
 )
-def test_haproxy_accepts_every_valid_option(haproxy: None, tmp_path: Path, routes: list[dict], page: int) -> None:
+def test_haproxy_accepts_every_valid_option(haproxy: object, tmp_path: Path, routes: list[dict], page: int) -> None:
     state = state_of([service("login", "@auth"), *(accepted(*one) for one in enumerate(routes))])
     state = replace(state, targets=tuple(replace(one, page=b"x" * page) for one in state.targets))
     assert asyncio.run(why_refused(state, tmp_path)) == ""
@@ -134,7 +134,7 @@ def test_haproxy_accepts_every_valid_option(haproxy: None, tmp_path: Path, route
 
 @SOME
 @given(st.lists(st.tuples(MATCHER, st.sampled_from([1, 32, 40]), MIDDLEWARE), min_size=12, max_size=12))
-def test_haproxy_accepts_any_labels(haproxy: None, tmp_path: Path, routers: list[tuple[str, int, dict]]) -> None:
+def test_haproxy_accepts_any_labels(haproxy: object, tmp_path: Path, routers: list[tuple[str, int, dict]]) -> None:
     services = [service("login", "@auth")]
     for number, (matcher, times, middleware) in enumerate(routers):
         labels = {f"traefik.http.middlewares.m.{key}": value for key, value in middleware.items()}

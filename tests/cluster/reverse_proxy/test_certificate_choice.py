@@ -12,7 +12,7 @@ import pytest
 from flota.manager.certificates.certificate_info import read
 from flota.reverse_proxy.certificates import crt_list, last_change, usable
 from tests.certificates import certificate_for
-from tests.needs import TOOLS, require
+from tests.needs import HAPROXIES, TOOLS, require
 
 
 def shown(path: Path, host: str) -> str:
@@ -26,7 +26,7 @@ def shown(path: Path, host: str) -> str:
             return ssl.DER_cert_to_PEM_cert(secure.getpeercert(binary_form=True))
 
 
-@pytest.mark.parametrize("program", ["haproxy", "haproxy-13", "haproxy-newest"])
+@pytest.mark.parametrize("program", HAPROXIES)
 def test_clients_get_a_valid_certificate_whenever_one_exists(program: str, tmp_path: Path) -> None:
     require(program)
     past, future = (-9, -1), (1, 90)

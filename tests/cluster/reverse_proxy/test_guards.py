@@ -14,7 +14,16 @@ import pytest
 from flota.reverse_proxy import admin
 from flota.reverse_proxy.sleeping import samples
 from tests.certificates import certificate_for
-from tests.cluster.reverse_proxy.loopback import APR1, SHA1, SHA256, ReverseProxy, service, serving, state_of
+from tests.cluster.reverse_proxy.loopback import (
+    APR1,
+    NEWEST_IN_SOAK,
+    SHA1,
+    SHA256,
+    ReverseProxy,
+    service,
+    serving,
+    state_of,
+)
 
 R, M = "traefik.http.routers.", "traefik.http.middlewares."
 
@@ -276,6 +285,7 @@ def test_a_router_for_tcp_keeps_its_tls_options(front: ReverseProxy) -> None:
             assert got == answer
 
 
+@NEWEST_IN_SOAK
 def test_five_hundred_routes_with_every_feature(front: ReverseProxy, program: int) -> None:
     options = (
         f"cookie=seat,user=ann:{APR1},allow=127.0.0.0/8,max-requests=1000,burst=1000,max-body=1m,compress,access-log,"

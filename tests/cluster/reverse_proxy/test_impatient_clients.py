@@ -17,7 +17,7 @@ from flota.reverse_proxy.failing_routes import FailureRates, read_counters
 from flota.reverse_proxy.model import State
 from flota.reverse_proxy.traffic import Traffic, counters
 from tests.cluster.reverse_proxy import http2
-from tests.cluster.reverse_proxy.loopback import ReverseProxy, service, serving, state_of
+from tests.cluster.reverse_proxy.loopback import NEWEST_IN_SOAK, ReverseProxy, service, serving, state_of
 from tests.cluster.waiting import wait_until
 
 # The method, and how the client leaves. A POST whose client only disconnects is not cancelled (test_delivery.py).
@@ -145,6 +145,7 @@ def cancel_during_auth(front: ReverseProxy, task: int, times: int) -> None:
         assert client.status() == 200
 
 
+@NEWEST_IN_SOAK
 def test_requests_cancelled_during_auth_count_as_waiting(front: ReverseProxy, task: int) -> None:
     hung, slow, down = "hung.test", "slow.test", "down.test"
     routes = [f"{host},auth=http://login:{1 if host == down else task}/" for host in (hung, slow, down)]
@@ -177,11 +178,12 @@ def test_a_request_that_the_proxy_answers_itself_ends_with_its_client(front: Rev
 def test_cancelled_requests_neither_grow_the_output_nor_hide_a_crash(
     front: ReverseProxy, task: int, monkeypatch
 ) -> None:
-    monkeypatch.setattr(error_output, "_SIZE", 1024)
-    cancel_during_auth(front, task, 20)
+    # The newest HAProxy begins with warnings.
+    monkeypatch.setattr(error_output, "_SIZE", 4096)
+    cancel_during_auth(front, task, 60)
     output = Path(f"/proc/{front.proxy.pid}/fd/2").read_bytes()
     assert b"Lua function 'auth'" in output
-    assert len(output) == 1024
+    assert len(output) == 4096
     with capture_logs() as logs:
         front.serve(state := state_with_auth(task))
         assert not logs

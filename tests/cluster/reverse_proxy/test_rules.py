@@ -30,10 +30,10 @@ from flota.reverse_proxy.model import State, Target
 from flota.specs.rules.routes import check_route
 from flota.specs.syntax.routes import parse_route
 from tests.cluster.reverse_proxy.loopback import free_port
-from tests.cluster.reverse_proxy.swarms import HAPROXY
 from tests.cluster.waiting import wait_until
+from tests.needs import HAPROXIES
 
-pytestmark = pytest.mark.needs("haproxy")
+pytestmark = pytest.mark.parametrize("haproxy", [HAPROXIES[0], HAPROXIES[-1]], indirect=True)
 # The password is `secret`: openssl passwd -apr1, and -5.
 APR1 = "$apr1$ljxVEkOR$RrWmzdJXXES7EAJhSM77F."
 SHA256 = "$5$saltsalt$0IyaXrmV7.sGNS6tirgqHLqX/G.FBvgkYA.lpPdS5sA"
@@ -76,7 +76,7 @@ class Program(http.server.BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def door(tmp_path: Path) -> Iterator[Callable[..., Ask]]:
+def door(tmp_path: Path, haproxy: object) -> Iterator[Callable[..., Ask]]:
     """A function that starts HAProxy with the given routes to a backend, and returns a request function."""
     program = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Program)
     threading.Thread(target=program.serve_forever, daemon=True).start()
@@ -101,7 +101,7 @@ def door(tmp_path: Path) -> Iterator[Callable[..., Ask]]:
             (tmp_path / name).write_bytes(content)
         if wanted.checks_passwords:
             started.append(start_checker(tmp_path))
-        command = [str(HAPROXY / "haproxy"), "-db", "-f", str(tmp_path / "haproxy.cfg")]
+        command = ["haproxy", "-db", "-f", str(tmp_path / "haproxy.cfg")]
         with open(tmp_path / "haproxy.log", "wb") as log:
             started.append(subprocess.Popen(command, stdout=log, stderr=log))
 
@@ -260,7 +260,9 @@ def test_a_request_waiting_in_a_replaced_process_is_redirected_to_retry(
         assert waiting.result(30) == (307, "/asleep/x?a=b")
 
 
-def test_oversized_and_slow_requests_are_refused_without_delaying_others(door: Callable[..., Ask]) -> None:
+def test_oversized_and_slow_requests_are_refused_without_delaying_others(
+    door: Callable[..., Ask], haproxy: tuple[int, int]
+) -> None:
     ask = door("*")
     assert ask(cookie="x" * 14_000)[0] == 200
     port = ask.port  # type: ignore[attr-defined]
@@ -275,7 +277,7 @@ def test_oversized_and_slow_requests_are_refused_without_delaying_others(door: C
     with concurrent.futures.ThreadPoolExecutor() as pool:
         slow = pool.submit(said, begun)
         answer = said(begun, b"Cookie: " + b"x" * 16_500 + b"\r\n\r\n")
-        assert answer.startswith(b"HTTP/1.1 400 ")
+        assert answer.startswith(b"HTTP/1.1 400 " if haproxy <= (3, 0) else b"HTTP/1.1 431 ")
         assert ask()[0] == 200
         answer = slow.result()
     assert answer.startswith(b"HTTP/1.1 408 ")

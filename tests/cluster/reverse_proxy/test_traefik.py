@@ -23,7 +23,16 @@ from flota.specs.routing.matching import has_host, replace_all, route_for
 from flota.specs.routing.reverse_proxy import MAX_MATCHES
 from flota.v1.routes_pb2 import HttpRoute
 from tests.cluster.reverse_proxy.label_sets import TLS_OPTIONS, LabelSet, label_set
-from tests.cluster.reverse_proxy.loopback import Answer, ReverseProxy, Visitor, free_ports, service, serving, state_of
+from tests.cluster.reverse_proxy.loopback import (
+    NEWEST_IN_SOAK,
+    Answer,
+    ReverseProxy,
+    Visitor,
+    free_ports,
+    service,
+    serving,
+    state_of,
+)
 from tests.cluster.waiting import wait_until
 from tests.examples import soak
 from tests.needs import TOOLS
@@ -219,6 +228,7 @@ def differences(counts: Counter[str]) -> str:
 @pytest.mark.parametrize(
     "seeds", [range(30), *soak(range(first, first + SETS_AT_ONCE) for first in range(0, 2000, SETS_AT_ONCE))], ids=str
 )
+@NEWEST_IN_SOAK
 def test_access_and_routing_match_traefik(front: ReverseProxy, tmp_path: Path, seeds: range) -> None:
     counts = compare(front, tmp_path, seeds)
     assert not differences(counts), differences(counts)

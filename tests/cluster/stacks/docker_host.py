@@ -3,7 +3,6 @@
 import io
 import json
 import os
-import shlex
 import signal
 import subprocess
 import tarfile
@@ -11,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from flota.lab import Lab, machine
-from tests.cluster.dockerd import chosen_programs, daemon_command
+from tests.cluster.dockerd import chosen_programs, isolated_daemon_command
 from tests.cluster.stacks.shell import run_line
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
@@ -54,10 +53,8 @@ class DockerHost:
         self.sh("docker load -q -i postgres.tar && rm postgres.tar")
 
     def _start_docker(self) -> None:
-        # dockerd writes to /etc/docker and /opt, so it gets its own.
-        private = "for each in /etc/docker /opt; do [ ! -d $each ] || mount -t tmpfs none $each; done"
-        script = shlex.quote(f"{private}; {daemon_command(self.lab.name, chosen_programs())} --dns 127.0.0.1")
-        self.sh(f"setsid -f unshare --mount sh -c {script} </dev/null >>dockerd.log 2>&1")
+        command = isolated_daemon_command(self.lab.name, chosen_programs())
+        self.sh(f"setsid -f {command} </dev/null >>dockerd.log 2>&1")
         wait_until(lambda: self.run("docker version").returncode == 0, "Docker answers")
 
     def reboot(self) -> None:

@@ -131,3 +131,8 @@ def test_a_mount_that_docker_has_deployed_passes_only_if_it_is_writable_already(
     running = Service(spec=made.services[0])
     running.spec.task.container.mounts[0].read_only = was_read_only
     assert bool(judge(made, StackState(services={"s_a": running}), LastRevisions([])).refusal) == was_read_only
+
+
+@pytest.mark.parametrize(("runtime", "is_refused"), [("io.containerd.runc.v2", False), ("io.containerd.kata.v2", True)])
+def test_dockers_default_runtime_is_no_protection(runtime, is_refused):
+    assert bool(stack_of(f"services: {{db: {{image: app, runtime: {runtime}}}}}").unapplied) == is_refused
