@@ -115,14 +115,16 @@ async def test_a_capability_that_the_node_lacks_is_refused(world: RuntimeHost, r
 
 
 async def test_seccomp_blocks_dangerous_system_calls(world: RuntimeHost, runtime: Runtime) -> None:
-    # clone(CLONE_NEWUSER | SIGCHLD), unshare(CLONE_NEWNS), clone3, add_key, sockets (AF_VSOCK, AF_ALG, AF_INET).
+    # clone(CLONE_NEWUSER | SIGCHLD), unshare(CLONE_NEWNS), clone3, add_key, and sockets: AF_VSOCK, AF_ALG, the same
+    # with a bit that the kernel ignores, AF_AX25 and AF_INET.
     script = """
 import ctypes, os, platform
 libc = ctypes.CDLL(None, use_errno=True)
 numbers = {"x86_64": (56, 272, 435, 248, 41), "aarch64": (220, 97, 435, 217, 198)}[platform.machine()]
 clone, unshare, clone3, add_key, socket = numbers
 for call in [(clone, 0x10000011, 0, 0, 0, 0), (unshare, 0x20000), (clone3, 0, 0), (add_key, 0, 0, 0, 0, 0),
-             (socket, 40, 1, 0), (socket, 38, 5, 0), (socket, 2, 1, 0)]:
+             (socket, 40, 1, 0), (socket, 38, 5, 0), (socket, ctypes.c_long(1 << 32 | 38), 5, 0), (socket, 3, 2, 0),
+             (socket, 2, 1, 0)]:
     result = libc.syscall(*call)
     if result == 0 and call[0] == clone:
         os._exit(0)
@@ -133,10 +135,10 @@ for call in [(clone, 0x10000011, 0, 0, 0, 0), (unshare, 0x20000), (clone3, 0, 0)
     # The second container uses the cached filter of the first.
     for _ in range(2):
         container = world.container("/usr/bin/python3", "-c", script, mounts=mounts)
-        assert await output_of(world, runtime, container) == ["1 1 38 1 1 1 0 "]
+        assert await output_of(world, runtime, container) == ["1 1 38 1 1 1 1 1 0 "]
     admin = world.container("/usr/bin/python3", "-c", script, mounts=mounts, capability_add=["SYS_ADMIN"])
     # clone3 without arguments is EINVAL, not refused.
-    assert await output_of(world, runtime, admin) == ["0 0 22 1 1 1 0 "]
+    assert await output_of(world, runtime, admin) == ["0 0 22 1 1 1 1 1 0 "]
 
 
 async def test_limits_reach_the_control_group(world: RuntimeHost, runtime: Runtime) -> None:

@@ -114,6 +114,13 @@ CASES: list[tuple[Table[Any], Any, dict[str, Case]]] = [
         Container(container.Local(Task())),
         {
             "ancestor": ("sha256:a", _plain(image="sha256:a"), _plain()),
+            "annotation": (
+                "a=b",
+                Container(
+                    container.Local(Task(), PlainContainer(asked=b'{"HostConfig": {"Annotations": {"a": "b"}}}'))
+                ),
+                _plain(),
+            ),
             "before": (str(_NEW), Container(container.Local(_old(Task()))), _plain()),
             "exited": ("7", _changed(_plain(), _ended), _plain()),
             "expose": ("80/tcp", _changed(_plain(), lambda task: None, exposed=("80/tcp",)), _plain()),
