@@ -2,11 +2,12 @@
 
 A service's image, variables and seccomp profile, and the content of a secret or config, keep their deployed values if
 their text is unchanged.
-Any other use of those variables or files is refused, and never replaced by a default.
+Any other use of those files, or of those variables without a newly given value, is refused, and never gets a default.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,7 +33,7 @@ from flota.v1.stack_pb2 import StackRevision, StackSource
 
 FILE = "compose.yml"
 _NO_FILES = "a stack that is edited here has no files beside it (content: holds a text; flota stack deploy reads files)"
-_USE_THE_COMMAND = "or use flota stack deploy"
+_WRITE_IT = "write the value under “Variables” or into the file"
 
 # Key path → its values in a text, with one value per document that has the path.
 type _Written = dict[tuple[str, ...], list[Any]]
@@ -47,15 +48,15 @@ class Deployed:
     existing: StackState = field(default_factory=StackState)
 
 
-def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
-    """Translate the edited Compose `text` into a Stack. Slow. Raises ComposeError, BadValue."""
+def read_edited(name: str, text: str, deployed: Deployed, given: Mapping[str, str] = {}) -> Stack:
+    """Translate the edited Compose `text`, with the variables `given`. Slow. Raises ComposeError, BadValue."""
     check_stack_name(name)
-    former, files = deployed.source, [Source(FILE, text, _Completer(name, text, deployed).complete)]
+    former, files = deployed.source, [Source(FILE, text, _Completer(name, text, deployed, given).complete)]
     with without_files(_NO_FILES):
-        project = load(files, former.folder or "/", {}, name=name, profiles=former.profiles)
+        project = load(files, former.folder or "/", given, name=name, profiles=former.profiles)
         if unset := unset_except(project.unset, variables_in(former.text)):
             why = "; ".join(f"the variable {variable} has no value here" for variable in unset)
-            remedy = f"write the value ($$ is a dollar), or ${{NAME:-}} for an empty one, {_USE_THE_COMMAND}"
+            remedy = f"{_WRITE_IT} ($$ is a dollar), or ${{NAME:-}} for an empty one"
             raise ComposeError(f"{why}: {remedy}", FILE, project.unset[unset[0]].line)
         stack = translate(project, name)
     for spec in stack.services:
@@ -63,8 +64,23 @@ def read_edited(name: str, text: str, deployed: Deployed) -> Stack:
             _keep_digest(spec, running.spec)
     stack.source = source_of(files, former.folder, former.profiles, project, stack)
     if stack.source is not None:
-        stack.source.variables.extend(sorted(variables_in(text) & set(former.variables)))
+        stack.source.variables[:] = sorted(variables_in(text) & {*former.variables, *given})
     return stack
+
+
+def variables_of(text: str) -> list[str]:
+    """Return the variables whose values a Compose text would take from the deploying shell. Slow."""
+    names = variables_in(text)
+    with suppress(ComposeError):
+        for path, values in _written(text).items():
+            match path:
+                case ("secrets" | "configs", _):
+                    names.update(entry["environment"] for entry in values if isinstance(entry.get("environment"), str))
+                case ("services", _, "environment", name) if None in values:
+                    names.add(name)
+                case ("services", _, kind) if kind in HOOKS:
+                    names.update(name for hooks in values for name in _passed_to(hooks))
+    return sorted(names - {PROJECT_NAME})
 
 
 def written_image(spec: ServiceSpec) -> str:
@@ -148,17 +164,23 @@ def _texts(value: object, location: SourceLocation) -> Iterator[tuple[str, Sourc
             yield from _texts(each, location.of(value, index))
 
 
-def _check_hooks(service: Map, location: SourceLocation) -> None:
-    """Refuse hook variables without a value, which would come from the deploying shell. Raises ComposeError."""
+def _passed_to(hooks: object) -> Iterator[str]:
+    """Yield the hooks' variables without a value, which would come from the deploying shell."""
+    for hook in hooks if isinstance(hooks, Items) else ():
+        if isinstance(hook, Map):
+            yield from (name for name, value in (_environment(hook) or {}).items() if value is None)
+
+
+def _check_hooks(service: Map, location: SourceLocation, given: Collection[str]) -> None:
+    """Refuse hook variables that get no value. Raises ComposeError."""
     for kind in HOOKS:
-        for hook in hooks if isinstance(hooks := service.get(kind), Items) else ():
-            for name, value in (_environment(hook) or {}).items() if isinstance(hook, Map) else ():
-                if value is None:
-                    location.of(service, kind).fail(_without_value(name))
+        for name in _passed_to(service.get(kind)):
+            if name not in given:
+                location.of(service, kind).fail(_without_value(name))
 
 
 def _without_value(variable: str) -> str:
-    return f"the variable {variable} has no value here: write the value, {_USE_THE_COMMAND}"
+    return f"the variable {variable} has no value here: {_WRITE_IT}"
 
 
 def _literal(value: str) -> str:
@@ -168,8 +190,9 @@ def _literal(value: str) -> str:
 class _Completer:
     """Puts deployed values into the documents of an edited text, before they are loaded."""
 
-    def __init__(self, name: str, text: str, deployed: Deployed) -> None:
+    def __init__(self, name: str, text: str, deployed: Deployed, given: Collection[str]) -> None:
         self._name, self._deployed = name, deployed
+        self._given = set(given)
         self._old, self._new = _written(deployed.source.text), _written(text)
         self._specs = {spec.annotations.name: spec for spec in deployed.revision.services}
         # Services to omit, because they stay disabled and use values that are not available in an edit.
@@ -186,7 +209,7 @@ class _Completer:
                 tree["services"].drop(key)
                 continue
             self._check_paths(service, location)
-            _check_hooks(service, location)
+            _check_hooks(service, location, self._given)
             if (spec := self._specs.get(scoped(self._name, key))) is not None:
                 self._keep_image(key, service, location, spec)
                 self._keep_environment(key, service, spec)
@@ -201,15 +224,19 @@ class _Completer:
         for section in (key for key in tree if not key.startswith("x-")):
             for text, location in _texts(tree[section], SourceLocation(tree.place, ()).of(tree, section)):
                 if why := self._lack(text):
-                    location.fail(f"{why}: write the value, {_USE_THE_COMMAND}")
+                    location.fail(f"{why}: {'write the value' if HIDDEN in text else _WRITE_IT}")
 
     def _lack(self, value: object) -> str:
         """Return the reason why a value cannot be resolved in an edit, or "" if it can."""
         text = value if isinstance(value, str) else ""
         if HIDDEN in text:
             return "the hidden content of a secret is kept only while its definition is unchanged"
-        lacking = sorted(variables_in(text) & set(self._deployed.source.variables))
+        lacking = sorted(variables_in(text) & set(self._deployed.source.variables) - self._given)
         return f"the stack was deployed with the variable {lacking[0]}, whose value is not stored" if lacking else ""
+
+    def _needs_deployed(self, value: object) -> bool:
+        """Whether only the deployed value can stand for `value`. It must not, if that would ignore a given variable."""
+        return bool(self._lack(value)) and self._given.isdisjoint(variables_in(str(value)))
 
     def _is_unchanged(self, *path: str) -> bool:
         return path in self._old and self._old[path] == self._new.get(path)
@@ -235,7 +262,7 @@ class _Completer:
             service.drop("build")
             if not any(("services", key, "image") in written for written in (self._old, self._new)):
                 service.put("image", image)
-        if self._lack(service.get("image")) and self._is_unchanged("services", key, "image"):
+        if self._needs_deployed(service.get("image")) and self._is_unchanged("services", key, "image"):
             service["image"] = image
 
     def _keep_environment(self, key: str, service: Map, spec: ServiceSpec) -> None:
@@ -244,8 +271,10 @@ class _Completer:
         path = "services", key, "environment"
         values = dict(line.partition("=")[::2] for line in spec.task.container.env)
         for name, value in variables.items():
+            if value is None and name in self._given:
+                continue
             is_kept = self._is_unchanged(*path, name)
-            if (value is None or self._lack(value)) and is_kept and name in values:
+            if (value is None or self._needs_deployed(value)) and is_kept and name in values:
                 variables[name] = _literal(values[name])
             elif value is None and not is_kept:
                 raise ComposeError(_without_value(name), FILE, variables.place_of(name).line)
@@ -268,7 +297,8 @@ class _Completer:
 
     def _keep_content(self, section: str, key: str, entry: Map, location: SourceLocation) -> None:
         """Make an unchanged secret or config with unknown content an external reference to its deployed version."""
-        is_unknown = "file" in entry or "environment" in entry or self._lack(entry.get("content"))
+        lacks_variable = "environment" in entry and str(entry["environment"]) not in self._given
+        is_unknown = "file" in entry or lacks_variable or self._needs_deployed(entry.get("content"))
         if not is_unknown or entry.get("external") or not self._is_unchanged(section, key):
             return
         name = str(entry.get("name") or scoped(self._name, key)).replace(f"${{{PROJECT_NAME}}}", self._name)

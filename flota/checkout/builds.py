@@ -28,6 +28,7 @@ from flota.client.stacks.building import (
 from flota.client.stacks.shipping import ship, use_shipped
 from flota.specs.images.image_ownership import namespace_of
 from flota.specs.images.platforms import architecture_in, normal_architecture
+from flota.specs.stacks.git_sync import NOT_BUILT
 from flota.stacks.build_architectures import Swarm
 from flota.stacks.build_order import prerequisites
 from flota.stacks.errors import ComposeError
@@ -98,6 +99,8 @@ async def build_all(
     async def run(one: Build, options: Options) -> str:
         key = await asyncio.to_thread(_digest, one, options, checkout.top, contexts.digest_of)
         known = None if one.pull and request.pulls else request.built.get(key)
+        if request.is_for_plan:
+            return known or f"{_image_name(stack.name, one)}@{NOT_BUILT}"
         is_supplied = one.service in supplied
         options.confined_to = "" if request.is_admin and not is_supplied else stack.name
         options.image_stacks.extend([stack.name] if is_supplied else request.image_stacks)
@@ -107,7 +110,8 @@ async def build_all(
 
     warnings = use_images(stack, await run_builds(stack, run, swarm), swarm)
     for files in stack.shipments:
-        built[files.image] = request.built.get(files.image) or await ship(session(), stack.name, files, checkout.folder)
+        known = request.built.get(files.image) or (f"{files.image}@{NOT_BUILT}" if request.is_for_plan else "")
+        built[files.image] = known or await ship(session(), stack.name, files, checkout.folder)
     use_shipped(stack, built)
     contexts.save()
     for text in warnings:
@@ -144,7 +148,7 @@ def _with_commit(one: Build, commit: str) -> Build:
 async def _build(
     session: Session, stack: str, one: Build, options: Options, checkout: Checkout, output: BuildOutput
 ) -> str:
-    name = f"{namespace_of(stack)}{_as_name(one.service)}:latest"
+    name = _image_name(stack, one)
     options.references[:] = [name]
     # The folder cannot be the key, because it differs for each new working tree.
     options.context_key = f"git {stack} {one.service}"
@@ -167,6 +171,10 @@ async def _build(
         output.take(own)
         raise
     return f"{name}@{image.id}"
+
+
+def _image_name(stack: str, one: Build) -> str:
+    return f"{namespace_of(stack)}{_as_name(one.service)}:latest"
 
 
 def _as_name(service: str) -> str:

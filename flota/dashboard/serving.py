@@ -40,7 +40,7 @@ from flota.dashboard.rendering.pages import (
 from flota.dashboard.resources import resources, secret_forms
 from flota.dashboard.services import image_updates, log_pages, service_form, service_page, services, shell
 from flota.dashboard.services.addresses import ADDRESSES, Addresses
-from flota.dashboard.stacks import editor, git_hooks, stacks
+from flota.dashboard.stacks import editor, following, git_hooks, stacks
 from flota.dashboard.state import usage_file
 from flota.dashboard.state.cluster import Watched
 from flota.dashboard.state.periods import STEP
@@ -49,7 +49,7 @@ from flota.dashboard.state.view_models import Views
 from flota.dashboard.swarm import nodes, notifications
 from flota.dashboard.users import cli_login, login, users
 from flota.dashboard.users.login import closed
-from flota.dashboard.volumes import volume_recovery, volumes
+from flota.dashboard.volumes import backup_plans, backup_targets, volume_recovery, volumes
 from flota.dashboard.volumes.volume_sizes import SIZES, VolumeSizes
 from flota.specs.access.dashboard import host_of
 from flota.specs.enums import settle_enums
@@ -137,11 +137,14 @@ def make_app(
         git_hooks,
         stacks,
         editor,
+        following,
         nodes,
         notifications,
         resources,
         volumes,
         volume_recovery,
+        backup_plans,
+        backup_targets,
         log_pages,
         shell,
     ):

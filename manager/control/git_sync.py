@@ -1,28 +1,39 @@
 """The RPCs for stacks that follow a Git repository. controllers/git_sync/ implements them."""
 
+import asyncio
 import base64
 import binascii
 import copy
 import hashlib
 import hmac
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from flota.integrations.git import GitError
 from flota.manager.clocks.clock import timestamp
 from flota.manager.control.base import ControlBase
+from flota.manager.control.stacks import checked_plan
+from flota.manager.controllers.git_sync import commits
 from flota.manager.controllers.git_sync.loop import FollowedStacks
-from flota.manager.controllers.git_sync.repository import queue_of
-from flota.manager.controllers.stacks.planning import check_name
+from flota.manager.controllers.git_sync.read_requests import read_request
+from flota.manager.controllers.git_sync.repository import Repositories, queue_of
+from flota.manager.controllers.stacks import history
+from flota.manager.controllers.stacks.planning import check_name, make_plan
+from flota.manager.operations import Operation
 from flota.manager.operations.swarm import git_sync
 from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
 from flota.specs.errors import SpecError
+from flota.specs.ids import new_id
 from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.recovery import is_isolated
 from flota.specs.rules.git_sync import check_follow
+from flota.specs.stacks.git_sync import short
 from flota.v1 import following_pb2 as api
 from flota.v1.following_pb2 import StackWebhookRequest
+from flota.v1.stack_pb2 import DeployInput
 
 
 class GitSync(ControlBase):
@@ -32,6 +43,26 @@ class GitSync(ControlBase):
 
     async def FollowStack(self, request: api.FollowStackRequest, context: Any) -> api.FollowStackResponse:
         """Raises InvalidArgument (also for a branch that cannot be read), NotFound (a secret), PermissionDenied."""
+        with self._operations.begin(current_caller()) as op:
+            spec, _ = await self._readable(request, op)
+            stack = await op.commit(lambda tx: git_sync.follow(tx, op, request.name, spec, request.env_file_values))
+        return api.FollowStackResponse(stack=self._with_progress(stack))
+
+    async def PlanFollowing(self, request: api.FollowStackRequest, context: Any) -> api.PlanFollowingResponse:
+        """Raises the errors of FollowStack, and FailedPrecondition if the newest commit has no valid stack."""
+        name, store = request.name, self._store
+        with self._operations.begin(current_caller()) as op:
+            spec, head = await self._readable(request, op)
+            stack = git_sync.follow(await op.trial(), op, name, spec, request.env_file_values)
+            read = await self._read_for_plan(stack, head, op)
+            past, services = history.revisions(store, name), list(store.services.by("stack", name))
+            since = await asyncio.to_thread(commits.baseline, stack, past, services)
+            given = DeployInput(spec=read.stack, prune=spec.prune, resolve_image="changed")
+            plan, _ = await checked_plan(store, op, await make_plan(store, op, name, given, since=since))
+        return api.PlanFollowingResponse(commit=read.commit, plan=plan)
+
+    async def _readable(self, request: api.FollowStackRequest, op: Operation) -> tuple[api.FollowSpec, str]:
+        """Check the request. Return its spec with the server's key, and the branch's newest commit."""
         name, spec = request.name, copy.deepcopy(request.spec)
         check_name(name)
         try:
@@ -41,20 +72,31 @@ class GitSync(ControlBase):
         if request.env_file_values not in api.EnvFileValues.values():
             raise InvalidArgument.of("env_file_values", request.env_file_values, "allowed are COMMITTED and ALL")
         self._check_not_isolated()
+        repositories, tx = self._repositories(), await op.trial()
+        await op.attempt(tx, lambda tx: git_sync.check_may_follow(tx, op, name, spec))
+        if (stored := tx.followed_stacks.by_name(name)) is not None and stored.spec.url == spec.url:
+            spec.known_hosts = spec.known_hosts or stored.spec.known_hosts
+        with _reading(spec):
+            credentials, queue = git_sync.secret_data(tx, op, spec.git_secret), queue_of(op.caller_in(tx), name)
+            head, spec.known_hosts = await repositories.head(spec, credentials, queue)
+        return spec, head
+
+    async def _read_for_plan(self, stack: api.FollowedStack, head: str, op: Operation) -> api.ReadCommitResponse:
+        tx = await op.trial()
+        credentials, queue = git_sync.secret_data(tx, op, stack.spec.git_secret), queue_of(op.caller_in(tx), stack.name)
+        request = await read_request(self._store, op, stack, credentials, dict(stack.status.built), "")
+        request.is_for_plan = True
+        with _reading(stack.spec):
+            # A new id gives the read a working tree of its own, which is not kept.
+            read = await self._repositories().read(new_id(), request, head, queue, lambda _: None)
+        if read.error:
+            raise FailedPrecondition(f"commit {short(read.commit or head)} cannot be deployed: {read.error}")
+        return read
+
+    def _repositories(self) -> Repositories:
         if self.followed is None:
             raise Unsupported("this manager cannot ask repositories")
-        with self._operations.begin(current_caller()) as op:
-            tx = await op.trial()
-            await op.attempt(tx, lambda tx: git_sync.check_may_follow(tx, op, name, spec))
-            if (stored := tx.followed_stacks.by_name(name)) is not None and stored.spec.url == spec.url:
-                spec.known_hosts = spec.known_hosts or stored.spec.known_hosts
-            try:
-                credentials, queue = git_sync.secret_data(tx, op, spec.git_secret), queue_of(op.caller_in(tx), name)
-                _, spec.known_hosts = await self.followed.repositories.head(spec, credentials, queue)
-            except (GitError, OSError) as error:
-                raise InvalidArgument.of("repository", spec.url, f"the leader cannot read it: {error}") from None
-            stack = await op.commit(lambda tx: git_sync.follow(tx, op, name, spec, request.env_file_values))
-        return api.FollowStackResponse(stack=self._with_progress(stack))
+        return self.followed.repositories
 
     async def UnfollowStack(self, request: api.UnfollowStackRequest, context: Any) -> api.UnfollowStackResponse:
         """Raises NotFound, PermissionDenied."""
@@ -103,6 +145,14 @@ class GitSync(ControlBase):
         if self.followed is not None:
             self.followed.add_preparation(shown)
         return shown
+
+
+@contextmanager
+def _reading(spec: api.FollowSpec) -> Iterator[None]:
+    try:
+        yield
+    except (GitError, OSError) as error:
+        raise InvalidArgument.of("repository", spec.url, f"the leader cannot read it: {error}") from None
 
 
 def _is_signed(request: StackWebhookRequest, secret: bytes) -> bool:

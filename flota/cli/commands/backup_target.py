@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import Any, TextIO
 
 import click
-lazy import grpc
 lazy from google.protobuf.empty_pb2 import Empty
 
 from flota.cli import completion
@@ -20,10 +19,10 @@ from flota.terminal.output.tables import Column, print_rows
 from flota.terminal.session import Session, with_session
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.client import lookup
-lazy from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP, parse_backup, plan_text
+lazy from flota.client.backup_targets import new_target, target_warning
+lazy from flota.specs.volumes.backup_syntax import parse_backup, plan_text
 lazy from flota.v1.backups_pb2 import (
     BackupTarget,
-    CheckBackupTargetRequest,
     RemoveBackupTargetRequest,
     SetBackupTargetRequest,
 )
@@ -88,9 +87,7 @@ async def create(session: Session, /, name: str, **flags: Any) -> None:
 
     Keep the password outside the swarm, too: no backup can be read without it.
     """
-    await _store(
-        session, BackupTarget(name=name, swarm=parse_backup(DEFAULT_SWARM_BACKUP), swarm_by_default=True), **flags
-    )
+    await _store(session, new_target(name), **flags)
 
 
 @target.command("update", examples=["flota backup target update --credentials-secret s3-keys-2 offsite"])
@@ -121,8 +118,9 @@ async def _store(
     elif swarm_backup is not None:
         changed.swarm.CopyFrom(read_flag("swarm_backup", parse_backup, swarm_backup))
     echo((await session.backups.SetBackupTarget(SetBackupTargetRequest(target=changed))).name)
-    if server_keys is not None or any(texts.values()):
-        await _check(session, changed.name)
+    is_access_new = server_keys is not None or any(texts.values())
+    if is_access_new and (warning := await target_warning(session, changed.name)):
+        session.warn(warning)
 
 
 async def _current(session: Session, secret: str) -> str:
@@ -131,17 +129,6 @@ async def _current(session: Session, secret: str) -> str:
         return (await lookup.secret(session, secret, current=True)).spec.annotations.name
     except Missing:
         return secret
-
-
-async def _check(session: Session, name: str) -> None:
-    """Warn of an unusable target. It stays defined, because it may be set up later, or exist only on other nodes."""
-    try:
-        response = await session.backups.CheckBackupTarget(CheckBackupTargetRequest(name=name), timeout=60)
-    except grpc.aio.AioRpcError as error:
-        session.warn(f"backup target {name} could not be tried: {error.details()}")
-        return
-    if response.error:
-        session.warn(f"backup target {name} cannot be used from the leader now: {response.error}")
 
 
 async def _targets(session: Session) -> list[BackupTarget]:

@@ -31,8 +31,9 @@ from flota.terminal.session import Session, with_session
 lazy from flota.base.files import path_checks
 lazy from flota.cli.service.scalars import read_flag
 lazy from flota.client.connection.credentials import Credentials, pack
+lazy from flota.client.users.users import quota_fields
 lazy from flota.rpc.auth.key_requests import create_request
-lazy from flota.specs.syntax.units import NANO, format_cpus, format_size, parse_cpus, parse_duration, parse_size
+lazy from flota.specs.syntax.units import NANO, parse_cpus, parse_duration, parse_size
 lazy from flota.v1.control_pb2 import ListServicesRequest
 lazy from flota.v1.users_pb2 import (
     CertifyUserRequest,
@@ -104,13 +105,6 @@ def quota_of(max_cpus: str | None, max_memory: str | None) -> Quota:
         nano_cpus=None if max_cpus is None else read_flag("max-cpus", parse_cpus, max_cpus),
         memory_bytes=None if max_memory is None else read_flag("max-memory", parse_size, max_memory),
     )
-
-
-def quota_fields(cap: Quota, reserved: Quota) -> dict[str, str]:
-    """The use of each amount that has a cap, as in `1.5 of 4`."""
-    cpus = f"{format_cpus(reserved.nano_cpus)} of {format_cpus(cap.nano_cpus)}"
-    memory = f"{format_size(reserved.memory_bytes)} of {format_size(cap.memory_bytes)}"
-    return {"CPUs": cpus if cap.nano_cpus else "", "Memory": memory if cap.memory_bytes else ""}
 
 
 async def covered_stacks(session: Session, entries: Iterable[str]) -> list[str]:

@@ -20,6 +20,7 @@ from flota.terminal.failures import BadFlag
 from flota.terminal.output.screen import echo
 from flota.terminal.session import Session, with_session
 lazy from flota.client.users.invitations import Invitation
+lazy from flota.client.users.users import find_user, invite_user, of_new_role
 lazy from flota.specs.access.dashboard import invitation_url
 lazy from flota.v1.control_pb2 import GetClusterRequest
 lazy from flota.v1.users_pb2 import InviteUserRequest, UpdateUserRequest, UserRole
@@ -34,11 +35,14 @@ def _role(word: str | None) -> UserRole.ValueType:
     examples=[
         "flota user invite ann --role operator",
         "flota user invite ben --role operator --stack shop --expires 24h",
+        "flota user invite cleo --role operator --stack 'pr-*' --max-cpus 4 --max-memory 8G",
         "flota user invite ann --manager swarm.example.com",
     ],
 )
 @click.option("--role", type=click.Choice(ROLES), help="Role of a new user.")
 @stack_option
+@max_cpus_option
+@max_memory_option
 @click.option("--expires", metavar="DURATION", help="How long the invitation can be accepted (1h; at most 168h).")
 @manager_option
 @click.argument("name", shell_complete=completion.users)
@@ -48,6 +52,8 @@ async def invite(
     name: str,
     role: str | None,
     stacks: tuple[str, ...],
+    max_cpus: str | None,
+    max_memory: str | None,
     expires: str | None,
     managers: tuple[str, ...],
 ) -> None:
@@ -55,9 +61,10 @@ async def invite(
 
     An invitation works once. Invite the user again for another machine, or after the certificate has expired.
     """
-    request = InviteUserRequest(name=name, role=_role(role), stacks=stacks, life=duration_of(expires))
+    quota = quota_of(max_cpus, max_memory)
+    request = InviteUserRequest(name=name, role=_role(role), stacks=stacks, quota=quota, life=duration_of(expires))
     covered = await covered_stacks(session, stacks)
-    answer = await session.users.InviteUser(request)
+    answer = await invite_user(session, request)
     for line in covered:
         echo(line, err=True)
     click.echo(Invitation(answer.root_digest, answer.secret, managers_for_others(session, managers, answer.managers)))
@@ -128,8 +135,11 @@ async def update(
     covered = await covered_stacks(session, (*stacks, *stack_add))
     if role not in (None, "admin"):
         await warn_of_resignation(session, name)
+    findings = of_new_role(await find_user(session, name), request.role) if role else []
     user = (await session.users.UpdateUser(request)).user
     echo(name)
+    for finding in findings:
+        session.warn(finding)
     for line in covered:
         echo(line, err=True)
     if user.role == _role("operator") and not (user.stacks or all_stacks):

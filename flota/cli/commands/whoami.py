@@ -8,8 +8,8 @@ from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.terminal.output.screen import echo
 from flota.terminal.session import Session, with_session
-lazy from flota.cli.commands.user import quota_fields
 lazy from flota.cli.output.pretty import Lines
+lazy from flota.client.users.users import quota_fields
 lazy from flota.terminal.output.objects import print_object
 lazy from flota.v1.control_pb2 import GetClusterRequest
 lazy from flota.v1.users_pb2 import GetCallerRequest, UserRole

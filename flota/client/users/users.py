@@ -1,8 +1,59 @@
-"""The findings of admins' changes to their own access."""
+"""Invitations, the use of quotas, and the findings of changes to users."""
 
 from flota.specs.findings import Finding
-from flota.v1.users_pb2 import ListUsersRequest, UserRole
+from flota.specs.syntax.units import format_cpus, format_size
+from flota.v1.users_pb2 import (
+    InviteUserRequest,
+    InviteUserResponse,
+    ListUsersRequest,
+    Quota,
+    UpdateUserRequest,
+    User,
+    UserRole,
+)
 lazy from flota.client.session import Session
+
+
+async def invite_user(session: Session, request: InviteUserRequest) -> InviteUserResponse:
+    """Invite a user, who has the request's quota before anybody gets the invitation."""
+    answer = await session.users.InviteUser(request)
+    if (request.quota.nano_cpus or request.quota.memory_bytes) and not answer.user.HasField("quota"):
+        # A leader of 0.11.0 ignores the quota of an invitation.
+        await session.users.UpdateUser(UpdateUserRequest(name=request.name, quota=request.quota))
+    return answer
+
+
+async def find_user(session: Session, name: str) -> User:
+    """Return the user, or an empty message if there is none."""
+    users = (await session.users.ListUsers(ListUsersRequest())).users
+    return next((user for user in users if user.name == name), User())
+
+
+def quota_fields(cap: Quota, reserved: Quota) -> dict[str, str]:
+    """The use of each amount that has a cap, as in `1.5 of 4`."""
+    cpus = f"{format_cpus(reserved.nano_cpus)} of {format_cpus(cap.nano_cpus)}"
+    memory = f"{format_size(reserved.memory_bytes)} of {format_size(cap.memory_bytes)}"
+    return {"CPUs": cpus if cap.nano_cpus else "", "Memory": memory if cap.memory_bytes else ""}
+
+
+def of_new_role(user: User, role: UserRole.ValueType) -> list[Finding]:
+    """Return what an operator with limits gains and loses with another role, which has no limits."""
+    if role == user.role or not (user.stacks or user.HasField("quota")):
+        return []
+    name, stacks = user.name, ", ".join(user.stacks)
+    findings = []
+    if role == UserRole.USER_ROLE_ADMIN:
+        findings.append(Finding(f"{name} gains the right to change every stack, node and user"))
+    elif stacks:
+        findings.append(Finding(f"{name} gains the logs of every stack, because a viewer is not limited to {stacks}"))
+    if role == UserRole.USER_ROLE_VIEWER:
+        findings.append(Finding(f"{name} loses the right to change {stacks or 'stacks'}"))
+    if user.HasField("quota"):
+        cpus = f"{format_cpus(user.quota.nano_cpus)} CPUs" if user.quota.nano_cpus else ""
+        memory = f"{format_size(user.quota.memory_bytes)} of memory" if user.quota.memory_bytes else ""
+        amounts = " and ".join(filter(None, (cpus, memory)))
+        findings.append(Finding(f"{name} loses the quota of {amounts}, and does not get it back with the former role"))
+    return findings
 
 
 async def of_resignation(session: Session, name: str) -> list[Finding]:

@@ -54,6 +54,8 @@ class BrowserSession:
     refused: RefusedForm = field(default_factory=RefusedForm)
     # The template and data of each action's result that the browser has not yet fetched, by a random id.
     results: dict[str, tuple[str, Mapping[str, Any]]] = field(default_factory=dict)
+    # The variables that were typed into each open editor, by a random id. No page shows them again.
+    variables: dict[str, Mapping[str, str]] = field(default_factory=dict, repr=False)
     rights: Rights = field(default_factory=Rights)
     # Set only when the dashboard runs on a manager: the user's name, and a client with the user's rights.
     name: str = ""
@@ -79,6 +81,14 @@ class BrowserSession:
             del self.results[next(iter(self.results))]
         id = secrets.token_urlsafe(9)
         self.results[id] = template, data
+        return id
+
+    def keep_variables(self, values: Mapping[str, str]) -> str:
+        """Keep an editor's variables until its next request, and return their id. Only the newest are kept."""
+        while len(self.variables) >= _MAX_PAGES:
+            del self.variables[next(iter(self.variables))]
+        id = secrets.token_urlsafe(9)
+        self.variables[id] = values
         return id
 
     def take_refused(self, page: str) -> RefusedForm:

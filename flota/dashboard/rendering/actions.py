@@ -28,6 +28,11 @@ routes = web.RouteTableDef()
 # The findings that the user has read before the request's action. They are not shown again.
 CONFIRMED = web.RequestKey("confirmed", frozenset[str])
 
+# The name of a form's field begins with this if no page may show its value.
+SECRET_FIELD = "secret_"
+# A password in a URL, or a token in place of an HTTP user.
+_LOGIN = re.compile(r"(?<=://)[^/@:]*:\S*@|(?:(?<=http://)|(?<=https://))[^/]*@")
+
 # The refusal of a job arrives within this many seconds.
 _REFUSAL_SECONDS = 1.0
 _MAX_JOBS = 32
@@ -79,7 +84,10 @@ async def refuse(request: web.Request, reason: str) -> web.StreamResponse:
     """
     if is_sent_by_script(request):
         return web.Response(status=422, text=for_page(reason))
-    fields = {name: value for name, value in (await request.post()).items() if isinstance(value, str)}
+    form = await request.post()
+    fields = {name: text for name, text in form.items() if isinstance(text, str) and not name.startswith(SECRET_FIELD)}
+    if "url" in fields:
+        fields["url"] = _LOGIN.sub("", fields["url"])
     if request.match_info.get("kind") == "secrets":
         fields.pop("content", None)
     page = unquote(own_path(await field_of(request, "back")).partition("?")[0])

@@ -1,6 +1,7 @@
 """The stack editor: edit the Compose file, preview the changes, and deploy.
 
-The editor never reads this machine's files or this process's environment (flota/stacks/editing.py).
+The editor never reads this machine's files or this process's environment (flota/stacks/editing.py). The user may type
+the values of variables. They stay in the browser's session, and no page of the editor shows them.
 """
 
 import asyncio
@@ -21,16 +22,18 @@ from flota.client.stacks.inventory import inventory
 from flota.client.stacks.reporting import Options
 from flota.client.text.formatting import capital
 from flota.dashboard.page_wording import for_page
-from flota.dashboard.rendering.actions import done, field_of, reason_of
+from flota.dashboard.rendering.actions import SECRET_FIELD, done, field_of, reason_of
 from flota.dashboard.rendering.pages import browser_session_of, require, session_of, show
+from flota.dashboard.stacks.masking import masked_steps, masker
 from flota.dashboard.stacks.stacks import require_stack, start_job
 from flota.specs.errors import BadValue
+from flota.specs.findings import Finding
 from flota.specs.messages.diagnostics import diagnostic_of
 from flota.specs.syntax.units import format_size
 from flota.stacks import unnamed
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.difference import by_names, changed_fields, differing_fields
-from flota.stacks.editing import Deployed, read_edited, written_image
+from flota.stacks.editing import Deployed, read_edited, variables_of, written_image
 from flota.stacks.errors import ComposeError
 from flota.stacks.last_deploys import named_by
 from flota.stacks.model import MAX_SOURCE_BYTES, Stack, StackState
@@ -54,6 +57,7 @@ EXAMPLE = """services:
       replicas: 3
 """
 _OUTDATED = "The stack was deployed again after you opened the editor. A deploy of this text undoes those changes."
+_FORGOTTEN = "the dashboard no longer has the values that you have typed: enter the variables again"
 _NOT_STORED = f"This text will not be stored: it exceeds {format_size(MAX_SOURCE_BYTES)}, or could reveal a secret."
 
 
@@ -80,6 +84,9 @@ class Draft:
     current: str = ""
     # Whether a deploy stores the text.
     is_storable: bool = True
+    # The variables of the text, and the values that the user has typed for them.
+    variables: list[str] = field(default_factory=list)
+    values: dict[str, str] = field(default_factory=dict, repr=False)
 
     @property
     def digest(self) -> str:
@@ -106,7 +113,15 @@ class Draft:
 
 async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
-        return {"draft": draft}
+        mask = masker(draft.values)
+        return {
+            "draft": draft,
+            "error": mask(draft.error),
+            "warnings": [Finding.of(warning).edited(mask) for warning in draft.warnings],
+            "steps": masked_steps(draft.plan.steps, mask, hides_former=True) if draft.plan else (),
+            "deployed_variables": await asyncio.to_thread(variables_of, draft.stored),
+            "kept": browser_session_of(request).keep_variables(draft.values) if draft.values else "",
+        }
 
     return await show(request, "edit.html", make, live=False)
 
@@ -161,6 +176,7 @@ async def edit(request: web.Request) -> web.StreamResponse:
         draft.warnings.append(f"Revision {revision.revision} did not converge: {outcome}")
     if changed := await asyncio.to_thread(_changed_since, deployed):
         draft.warnings.append(f"What runs differs from this file in {', '.join(changed)}. A deploy undoes that.")
+    draft.variables = await asyncio.to_thread(variables_of, draft.text)
     await _read(draft, deployed)
     return await _page(request, draft)
 
@@ -198,12 +214,29 @@ def _is_undone(running: ServiceSpec, declared: ServiceSpec, named: set[str]) -> 
 async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
     """Parse the draft into a stack. On an error, record it in the draft and return None."""
     try:
-        return await asyncio.to_thread(read_edited, draft.name, draft.text, deployed)
+        return await asyncio.to_thread(read_edited, draft.name, draft.text, deployed, draft.values)
     except ComposeError as error:
         draft.error, draft.line = for_page(diagnostic_of(error)), error.line
     except BadValue as error:
         draft.error = str(error.of("name"))
     return None
+
+
+async def _take_values(request: web.Request, draft: Draft) -> None:
+    """Give the draft its variables and their values. A blank field keeps an earlier value, or else sets none.
+
+    Raises ClientError if earlier values are lost, because a default must not take their place.
+    """
+    form, id = await request.post(), await field_of(request, "kept")
+    earlier = browser_session_of(request).variables.pop(id, {})
+    draft.variables = await asyncio.to_thread(variables_of, draft.text)
+    for name in draft.variables:
+        if typed := str(form.get(SECRET_FIELD + name, "")):
+            draft.values[name] = typed
+        elif name in earlier and f"unset_{name}" not in form:
+            draft.values[name] = earlier[name]
+    if id and not earlier:
+        raise ClientError(_FORGOTTEN)
 
 
 async def _planned(request: web.Request, *, is_attempt: bool = False) -> tuple[Draft, Stack | None]:
@@ -213,6 +246,7 @@ async def _planned(request: web.Request, *, is_attempt: bool = False) -> tuple[D
     draft.opened = await field_of(request, "opened")
     session, rights, stack = session_of(request), browser_session_of(request).rights, None
     try:
+        await _take_values(request, draft)
         if not rights.change(name):
             raise ClientError(f"you are {rights}, and may not change the stack {name}.")
         check_stack_name(name)

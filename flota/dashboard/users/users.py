@@ -6,11 +6,11 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from flota.base.wall_time import wall_time
-from flota.client.errors import ClientError
+from flota.client.errors import ClientError, InvalidInput
 from flota.client.text.audit_sentences import change_sentence, sentence
 from flota.client.text.formatting import seconds_of
 from flota.client.users.invitations import Invitation
-from flota.client.users.users import of_resignation
+from flota.client.users.users import find_user, invite_user, of_new_role, of_resignation, quota_fields
 from flota.dashboard.access.rights import Rights
 from flota.dashboard.rendering.actions import done, field_of, show_once, warner
 from flota.dashboard.rendering.listing import Listing
@@ -20,13 +20,28 @@ from flota.dashboard.rendering.questions import confirm
 from flota.rpc.auth.rights import role_word
 from flota.specs.access.dashboard import ROLES, invitation_url
 from flota.specs.access.delegations import removal_effects
+from flota.specs.errors import BadValue
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.syntax.units import format_cpus, format_size, parse_cpus, parse_size
 from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest
-from flota.v1.users_pb2 import InviteUserRequest, ListUsersRequest, RemoveUserRequest, UpdateUserRequest, User, UserRole
+from flota.v1.users_pb2 import (
+    InviteUserRequest,
+    ListUsersRequest,
+    Quota,
+    RemoveUserRequest,
+    UpdateUserRequest,
+    User,
+    UserRole,
+)
 
 routes = web.RouteTableDef()
 
 _SHOWN_RECORDS = 200
+# The form's field for each amount of a quota, its name in errors, its field in Quota, and its syntax.
+_AMOUNTS = (
+    ("max_cpus", "quota of CPUs", "nano_cpus", parse_cpus, format_cpus),
+    ("max_memory", "quota of memory", "memory_bytes", parse_size, format_size),
+)
 
 
 class UserRow(NamedTuple):
@@ -39,9 +54,16 @@ class UserRow(NamedTuple):
     certificate_ends: float
     invitation_ends: float
     since: float
+    # The values of the quota's fields in the form, and the use of each amount that has a cap.
+    quota: Mapping[str, str]
+    use: Mapping[str, str]
 
 
-def _row(user: User) -> UserRow:
+def _quota_texts(quota: Quota) -> dict[str, str]:
+    return {name: text(amount) if (amount := getattr(quota, field)) else "" for name, _, field, _, text in _AMOUNTS}
+
+
+def _row(user: User, reserved: Quota) -> UserRow:
     invitation = seconds_of(user.invitation.expires_at)
     return UserRow(
         user.name,
@@ -51,6 +73,8 @@ def _row(user: User) -> UserRow:
         seconds_of(user.expires_at),
         invitation if invitation > wall_time() else 0.0,
         seconds_of(user.created_at),
+        _quota_texts(user.quota),
+        {amount: use for amount, use in quota_fields(user.quota, reserved).items() if use},
     )
 
 
@@ -64,7 +88,7 @@ async def users(request: web.Request) -> web.StreamResponse:
         groups = [(group.name, Rights(group.role, tuple(group.stacks))) for group in provider.groups]
         listing = Listing(
             request.query,
-            map(_row, listed.users),
+            [_row(user, listed.reserved[user.name]) for user in listed.users],
             {
                 "Name": lambda user: user.name,
                 "Role": lambda user: " ".join((user.role, *user.stacks)),
@@ -85,6 +109,19 @@ async def _rights(request: web.Request) -> tuple[UserRole.ValueType, set[str]]:
     return ROLES[role], set((await field_of(request, "stacks")).replace(",", " ").split())
 
 
+async def _changed_quota(request: web.Request, present: Quota) -> Quota:
+    """Return the amounts of the form that differ from `present`. A blank field means no limit. Raises InvalidInput."""
+    form, shown, changed = await request.post(), _quota_texts(present), Quota()
+    for name, title, field, parse, _ in _AMOUNTS:
+        # The shown text may be rounded, so it must not replace the amount.
+        if name in form and (text := await field_of(request, name)) != shown[name]:
+            try:
+                setattr(changed, field, parse(text) if text else 0)
+            except BadValue as error:
+                raise InvalidInput(error.of(title)) from None
+    return changed
+
+
 @routes.post("/users")
 async def invite(request: web.Request) -> web.StreamResponse:
     """Invite a new user, or an existing user if the form has no role. The invitation's secret is shown only once."""
@@ -92,10 +129,11 @@ async def invite(request: web.Request) -> web.StreamResponse:
     if await field_of(request, "role"):
         call.role, stacks = await _rights(request)
         call.stacks.extend(sorted(stacks))
-    answer = await session_of(request).users.InviteUser(call)
+        call.quota.CopyFrom(await _changed_quota(request, Quota()))
+    answer = await invite_user(session_of(request), call)
     line = Invitation(answer.root_digest, answer.secret, tuple(answer.managers))
     invitation = {
-        "user": _row(answer.user),
+        "user": _row(answer.user, Quota()),
         "url": invitation_url(request.app[CLUSTER].cluster, answer.secret),
         "command": f"flota context add swarm {shell_words(line)}",
     }
@@ -104,13 +142,17 @@ async def invite(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/users/{name}/role")
 async def change(request: web.Request) -> web.StreamResponse:
-    """Give a user the role and stacks of the form."""
+    """Give a user the role, stacks and quota of the form. Ask first if the new role drops a limit."""
     name, stub = request.match_info["name"], session_of(request).users
     role, stacks = await _rights(request)
+    present = await find_user(session_of(request), name)
     call = UpdateUserRequest(name=name, role=role)
     if role == UserRole.USER_ROLE_OPERATOR:
         call.all_stacks = not stacks
         call.stacks.extend(sorted(stacks))
+        call.quota.CopyFrom(await _changed_quota(request, present.quota))
+    if findings := of_new_role(present, role):
+        await confirm(request, f"Change the role of {name} to {role_word(role)}?", "Change the role", findings)
     if name == browser_session_of(request).name and role != UserRole.USER_ROLE_ADMIN:
         findings = await of_resignation(session_of(request), name)
         await confirm(request, f"Change your own role to {role_word(role)}?", "Change my role", findings)

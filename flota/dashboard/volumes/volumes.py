@@ -1,7 +1,7 @@
 """The pages for volumes (with their home nodes, copies and moves), backups and backup targets."""
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from aiohttp import web
@@ -16,6 +16,7 @@ from flota.dashboard.rendering.uses import Uses
 from flota.dashboard.resources.resources import tabs
 from flota.dashboard.state.cluster import Watched
 from flota.dashboard.state.tones import status_with, tone_of
+from flota.dashboard.volumes.backup_plans import Holder, holders_of, may_plan
 from flota.dashboard.volumes.volume_sizes import SIZES
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import Wording, read_field
@@ -73,6 +74,12 @@ class VolumeRow(NamedTuple):
     can_promote: bool
     # The services that use the volume. None unless the leader has answered.
     users: list[str] | None = None
+    holders: Sequence[Holder] = ()
+
+    @property
+    def lacks_plan(self) -> bool:
+        """Whether the volume is known to have no backup plan."""
+        return self.users is not None and not self.is_stray and not any(holder.plans for holder in self.holders)
 
 
 @routes.get("/resources/volumes")
@@ -101,6 +108,7 @@ async def volumes(request: web.Request) -> web.StreamResponse:
             "kinds": tabs(cluster),
             "listing": listing,
             "problems": problems_of(request, "volume"),
+            "may_plan": lambda volume: may_plan(rights, volume.holders),
             "size_of": sizes.of if rights.operate else None,
             "jobs": request.app[JOBS].with_prefix(RECOVERY_JOB)[:_SHOWN_JOBS] if rights.admin else [],
         }
@@ -234,7 +242,14 @@ async def rows_with_users(cluster: Watched, uses: Uses) -> list[VolumeRow]:
     rows = volume_rows(cluster)
     known = await uses.of([row.name for row in rows])
     users = {name: [use.name for use in found] for name, found in known.items()}
-    return [row._replace(users=[] if row.is_stray else users.get(row.name)) for row in rows]
+    specs = {service.spec.annotations.name: service.spec for service in cluster.tables.services.values()}
+
+    def completed(row: VolumeRow) -> VolumeRow:
+        names = [] if row.is_stray else users.get(row.name)
+        holders = holders_of(row.name, [specs[name] for name in names or () if name in specs])
+        return row._replace(users=names, holders=holders)
+
+    return list(map(completed, rows))
 
 
 def _placed(cluster: Watched) -> dict[tuple[str, str], Volume]:

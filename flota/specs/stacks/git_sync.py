@@ -11,6 +11,8 @@ _STAGES = {
     Preparation.STAGE_WAITING_FOR_NODE: ("waiting", "waits for a node with unreserved memory for its build"),
     Preparation.STAGE_BUILDING: ("pending", "is being built on {node}"),
 }
+# In a plan, the digest of an image that the deploy would build.
+NOT_BUILT = "sha256:" + "0" * 64
 
 
 def state_of(status: FollowStatus) -> tuple[str, str]:

@@ -341,6 +341,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_following__pb2.FollowStackRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_following__pb2.FollowStackResponse.FromString,
                 _registered_method=True)
+        self.PlanFollowing = channel.unary_unary(
+                '/flota.v1.Control/PlanFollowing',
+                request_serializer=flota_dot_v1_dot_following__pb2.FollowStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_following__pb2.PlanFollowingResponse.FromString,
+                _registered_method=True)
         self.UnfollowStack = channel.unary_unary(
                 '/flota.v1.Control/UnfollowStack',
                 request_serializer=flota_dot_v1_dot_following__pb2.UnfollowStackRequest.SerializeToString,
@@ -801,6 +806,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PlanFollowing(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UnfollowStack(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1202,6 +1213,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.FollowStack,
                     request_deserializer=flota_dot_v1_dot_following__pb2.FollowStackRequest.FromString,
                     response_serializer=flota_dot_v1_dot_following__pb2.FollowStackResponse.SerializeToString,
+            ),
+            'PlanFollowing': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanFollowing,
+                    request_deserializer=flota_dot_v1_dot_following__pb2.FollowStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_following__pb2.PlanFollowingResponse.SerializeToString,
             ),
             'UnfollowStack': grpc.unary_unary_rpc_method_handler(
                     servicer.UnfollowStack,
@@ -2904,6 +2920,33 @@ class Control:
             '/flota.v1.Control/FollowStack',
             flota_dot_v1_dot_following__pb2.FollowStackRequest.SerializeToString,
             flota_dot_v1_dot_following__pb2.FollowStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanFollowing(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/PlanFollowing',
+            flota_dot_v1_dot_following__pb2.FollowStackRequest.SerializeToString,
+            flota_dot_v1_dot_following__pb2.PlanFollowingResponse.FromString,
             options,
             channel_credentials,
             insecure,

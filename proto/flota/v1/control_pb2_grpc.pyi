@@ -113,6 +113,7 @@ class ControlStub:
     DecideRelease: _grpc.UnaryUnaryMultiCallable[_stack_pb2.DecideReleaseRequest, _stack_pb2.DecideReleaseResponse]
     WatchStackRun: _grpc.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]
     FollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]
+    PlanFollowing: _grpc.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.PlanFollowingResponse]
     UnfollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]
     SyncStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.SyncStackResponse]
     SuspendStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.SuspendStackRequest, _following_pb2.SuspendStackResponse]
@@ -212,6 +213,7 @@ class ControlAsyncStub(ControlStub):
     DecideRelease: _aio.UnaryUnaryMultiCallable[_stack_pb2.DecideReleaseRequest, _stack_pb2.DecideReleaseResponse]  # type: ignore[assignment]
     WatchStackRun: _aio.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]  # type: ignore[assignment]
     FollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]  # type: ignore[assignment]
+    PlanFollowing: _aio.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.PlanFollowingResponse]  # type: ignore[assignment]
     UnfollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]  # type: ignore[assignment]
     SyncStack: _aio.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.SyncStackResponse]  # type: ignore[assignment]
     SuspendStack: _aio.UnaryUnaryMultiCallable[_following_pb2.SuspendStackRequest, _following_pb2.SuspendStackResponse]  # type: ignore[assignment]
@@ -668,6 +670,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _following_pb2.FollowStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_following_pb2.FollowStackResponse, _abc.Awaitable[_following_pb2.FollowStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PlanFollowing(
+        self,
+        request: _following_pb2.FollowStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_following_pb2.PlanFollowingResponse, _abc.Awaitable[_following_pb2.PlanFollowingResponse]]: ...
 
     @_abc_1.abstractmethod
     def UnfollowStack(

@@ -668,6 +668,34 @@ class FollowStackResponse(_message.Message):
 Global___FollowStackResponse: _TypeAlias = FollowStackResponse  # noqa: Y015
 
 @_typing.final
+class PlanFollowingResponse(_message.Message):
+    """What the first deploy after FollowStack would change. Nothing is stored or built."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMIT_FIELD_NUMBER: _builtins.int
+    PLAN_FIELD_NUMBER: _builtins.int
+    commit: _builtins.str
+    """The branch's newest commit."""
+    @_builtins.property
+    def plan(self) -> _stack_pb2.StackPlan:
+        """An image that the deploy would build has a digest of zeros."""
+
+    def __init__(
+        self,
+        *,
+        commit: _builtins.str = ...,
+        plan: _stack_pb2.StackPlan | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["plan", b"plan"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "plan", b"plan"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlanFollowingResponse: _TypeAlias = PlanFollowingResponse  # noqa: Y015
+
+@_typing.final
 class UnfollowStackRequest(_message.Message):
     """The stack keeps running unchanged."""
 
@@ -970,6 +998,7 @@ class ReadCommitRequest(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     PLACEMENTS_FIELD_NUMBER: _builtins.int
     ACCEPTED_VARIABLES_FILE_FIELD_NUMBER: _builtins.int
+    IS_FOR_PLAN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     git_credentials: _builtins.bytes
     """The contents of the spec's secrets."""
@@ -996,6 +1025,8 @@ class ReadCommitRequest(_message.Message):
     """Unspecified = ALL."""
     accepted_variables_file: _builtins.bytes
     """Set if an operator has supplied `variables_file`: the content that the owner has accepted."""
+    is_for_plan: _builtins.bool
+    """Build nothing, and give the images that are not in `built` a digest of zeros."""
     @_builtins.property
     def spec(self) -> Global___FollowSpec: ...
     @_builtins.property
@@ -1044,10 +1075,11 @@ class ReadCommitRequest(_message.Message):
         nodes: _abc.Iterable[_objects_pb2.Node] | None = ...,
         placements: _abc.Mapping[_builtins.str, _types_pb2.Placement] | None = ...,
         accepted_variables_file: _builtins.bytes | None = ...,
+        is_for_plan: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_accepted_variables_file", b"_accepted_variables_file", "accepted_variables_file", b"accepted_variables_file", "spec", b"spec", "storage", b"storage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accepted_variables_file", b"_accepted_variables_file", "accepted_variables_file", b"accepted_variables_file", "age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "env_file_values", b"env_file_values", "folder", b"folder", "git_credentials", b"git_credentials", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "pulls", b"pulls", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "storage", b"storage", "variables_file", b"variables_file"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accepted_variables_file", b"_accepted_variables_file", "accepted_variables_file", b"accepted_variables_file", "age_identities", b"age_identities", "allowed_unset", b"allowed_unset", "built", b"built", "checks_variables", b"checks_variables", "commit", b"commit", "env_file_values", b"env_file_values", "folder", b"folder", "git_credentials", b"git_credentials", "image_stacks", b"image_stacks", "is_admin", b"is_admin", "is_for_plan", b"is_for_plan", "keeps_plain_variables", b"keeps_plain_variables", "name", b"name", "nodes", b"nodes", "placements", b"placements", "private_folder", b"private_folder", "pulls", b"pulls", "registry_logins", b"registry_logins", "shared_images", b"shared_images", "socket", b"socket", "spec", b"spec", "storage", b"storage", "variables_file", b"variables_file"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__accepted_variables_file: _TypeAlias = _typing.Literal["accepted_variables_file"]  # noqa: Y015
     _WhichOneofArgType__accepted_variables_file: _TypeAlias = _typing.Literal["_accepted_variables_file", b"_accepted_variables_file"]  # noqa: Y015

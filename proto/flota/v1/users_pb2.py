@@ -27,7 +27,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/users.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x13\x66lota/v1/auth.proto\"\x86\x03\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06serial\x18\x05 \x01(\t\x12\x0e\n\x06stacks\x18\x06 \x03(\t\x12\x1e\n\x05quota\x18\x07 \x01(\x0b\x32\x0f.flota.v1.Quota\x12(\n\ninvitation\x18\x64 \x01(\x0b\x32\x14.flota.v1.Invitation\x12\x0c\n\x04keys\x18\x65 \x03(\x0c\x12.\n\nrenewed_at\x18\x66 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tfixed_end\x18g \x01(\x08\x12\x0f\n\x07subject\x18n \x01(\t\x12\x0e\n\x06groups\x18o \x03(\t\x12\x12\n\nlocked_out\x18p \x01(\x08\"Y\n\x05Quota\x12\x16\n\tnano_cpus\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x19\n\x0cmemory_bytes\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\x0c\n\n_nano_cpusB\x0f\n\r_memory_bytes\"d\n\nInvitation\x12.\n\nexpires_at\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bsecret_hash\x18\x02 \x01(\x0c\x12\x11\n\tauthority\x18\x03 \x01(\x0c\"%\n\x05Owner\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\t\"\xa9\x01\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0b\n\x03\x63sr\x18\x03 \x01(\x0c\x12\x0e\n\x06stacks\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.flota.v1.Quota\x12\'\n\x04life\x18\x64 \x01(\x0b\x32\x19.google.protobuf.Duration\"g\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\x12\x10\n\x08managers\x18\x64 \x03(\t\"X\n\x12\x43\x65rtifyUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03\x63sr\x18\x02 \x01(\x0c\x12\'\n\x04life\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"|\n\x11InviteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0e\n\x06stacks\x18\x03 \x03(\t\x12\'\n\x04life\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"i\n\x12InviteUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x13\n\x0broot_digest\x18\x03 \x01(\t\x12\x10\n\x08managers\x18\x04 \x03(\t\"6\n\x17\x41\x63\x63\x65ptInvitationRequest\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x0b\n\x03\x63sr\x18\x02 \x01(\x0c\"[\n\x18\x41\x63\x63\x65ptInvitationResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\"\xb2\x01\n\x11UpdateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x12\n\nadd_stacks\x18\x03 \x03(\t\x12\x15\n\rremove_stacks\x18\x04 \x03(\t\x12\x12\n\nall_stacks\x18\x05 \x01(\x08\x12\x0e\n\x06stacks\x18\x06 \x03(\t\x12\x1e\n\x05quota\x18\x07 \x01(\x0b\x32\x0f.flota.v1.Quota\"2\n\x12UpdateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\"\'\n\x10GetCallerRequest\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\"\xdc\x01\n\x11GetCallerResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x10\n\x08managers\x18\x03 \x03(\t\x12\r\n\x05renew\x18\x04 \x01(\x08\x12.\n\nexpires_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x66ormer_root\x18\x06 \x01(\x08\x12\x0c\n\x04root\x18\x07 \x01(\x0c\x12!\n\x08reserved\x18\x08 \x01(\x0b\x32\x0f.flota.v1.Quota\"&\n\x17RenewCertificateRequest\x12\x0b\n\x03\x63sr\x18\x01 \x01(\x0c\"=\n\x18RenewCertificateResponse\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x0c\n\x04root\x18\x02 \x01(\x0c\"\x12\n\x10ListUsersRequest\"\xb1\x01\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.flota.v1.User\x12;\n\x08reserved\x18\x02 \x03(\x0b\x32).flota.v1.ListUsersResponse.ReservedEntry\x1a@\n\rReservedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1e\n\x05value\x18\x02 \x01(\x0b\x32\x0f.flota.v1.Quota:\x02\x38\x01\"!\n\x11RemoveUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"a\n\x12RemoveUserResponse\x12)\n\x0b\x64\x65legations\x18\x01 \x03(\x0b\x32\x14.flota.v1.Delegation\x12\x11\n\tnotifiers\x18\x02 \x03(\t\x12\r\n\x05tasks\x18\x03 \x03(\t\"(\n\nDelegation\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"4\n\x18TransferOwnershipRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02to\x18\x02 \x01(\t\"F\n\x19TransferOwnershipResponse\x12)\n\x0btransferred\x18\x01 \x03(\x0b\x32\x14.flota.v1.Delegation\"K\n\x10HoldRightRequest\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\"\x13\n\x11HoldRightResponse*h\n\x08UserRole\x12\x19\n\x15USER_ROLE_UNSPECIFIED\x10\x00\x12\x14\n\x10USER_ROLE_VIEWER\x10\x01\x12\x16\n\x12USER_ROLE_OPERATOR\x10\x02\x12\x13\n\x0fUSER_ROLE_ADMIN\x10\x03\x32\xe2\x07\n\x05Users\x12S\n\nCreateUser\x12\x1b.flota.v1.CreateUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12U\n\x0b\x43\x65rtifyUser\x12\x1c.flota.v1.CertifyUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nInviteUser\x12\x1b.flota.v1.InviteUserRequest\x1a\x1c.flota.v1.InviteUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x65\n\x10\x41\x63\x63\x65ptInvitation\x12!.flota.v1.AcceptInvitationRequest\x1a\".flota.v1.AcceptInvitationResponse\"\n\x8a\xc9\x18\x06\n\x02\x64\x01\x10\x01\x12S\n\nUpdateUser\x12\x1b.flota.v1.UpdateUserRequest\x1a\x1c.flota.v1.UpdateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tGetCaller\x12\x1a.flota.v1.GetCallerRequest\x1a\x1b.flota.v1.GetCallerResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x65\n\x10RenewCertificate\x12!.flota.v1.RenewCertificateRequest\x1a\".flota.v1.RenewCertificateResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tListUsers\x12\x1a.flota.v1.ListUsersRequest\x1a\x1b.flota.v1.ListUsersResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nRemoveUser\x12\x1b.flota.v1.RemoveUserRequest\x1a\x1c.flota.v1.RemoveUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12h\n\x11TransferOwnership\x12\".flota.v1.TransferOwnershipRequest\x1a#.flota.v1.TransferOwnershipResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12R\n\tHoldRight\x12\x1a.flota.v1.HoldRightRequest\x1a\x1b.flota.v1.HoldRightResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/users.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x13\x66lota/v1/auth.proto\"\x86\x03\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06serial\x18\x05 \x01(\t\x12\x0e\n\x06stacks\x18\x06 \x03(\t\x12\x1e\n\x05quota\x18\x07 \x01(\x0b\x32\x0f.flota.v1.Quota\x12(\n\ninvitation\x18\x64 \x01(\x0b\x32\x14.flota.v1.Invitation\x12\x0c\n\x04keys\x18\x65 \x03(\x0c\x12.\n\nrenewed_at\x18\x66 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tfixed_end\x18g \x01(\x08\x12\x0f\n\x07subject\x18n \x01(\t\x12\x0e\n\x06groups\x18o \x03(\t\x12\x12\n\nlocked_out\x18p \x01(\x08\"Y\n\x05Quota\x12\x16\n\tnano_cpus\x18\x01 \x01(\x03H\x00\x88\x01\x01\x12\x19\n\x0cmemory_bytes\x18\x02 \x01(\x03H\x01\x88\x01\x01\x42\x0c\n\n_nano_cpusB\x0f\n\r_memory_bytes\"d\n\nInvitation\x12.\n\nexpires_at\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bsecret_hash\x18\x02 \x01(\x0c\x12\x11\n\tauthority\x18\x03 \x01(\x0c\"%\n\x05Owner\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\t\"\xa9\x01\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0b\n\x03\x63sr\x18\x03 \x01(\x0c\x12\x0e\n\x06stacks\x18\x04 \x03(\t\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.flota.v1.Quota\x12\'\n\x04life\x18\x64 \x01(\x0b\x32\x19.google.protobuf.Duration\"g\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\x12\x10\n\x08managers\x18\x64 \x03(\t\"X\n\x12\x43\x65rtifyUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03\x63sr\x18\x02 \x01(\x0c\x12\'\n\x04life\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"\x9c\x01\n\x11InviteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0e\n\x06stacks\x18\x03 \x03(\t\x12\'\n\x04life\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x1e\n\x05quota\x18\x05 \x01(\x0b\x32\x0f.flota.v1.Quota\"i\n\x12InviteUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x13\n\x0broot_digest\x18\x03 \x01(\t\x12\x10\n\x08managers\x18\x04 \x03(\t\"6\n\x17\x41\x63\x63\x65ptInvitationRequest\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x0b\n\x03\x63sr\x18\x02 \x01(\x0c\"[\n\x18\x41\x63\x63\x65ptInvitationResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\"\xb2\x01\n\x11UpdateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x12\n\nadd_stacks\x18\x03 \x03(\t\x12\x15\n\rremove_stacks\x18\x04 \x03(\t\x12\x12\n\nall_stacks\x18\x05 \x01(\x08\x12\x0e\n\x06stacks\x18\x06 \x03(\t\x12\x1e\n\x05quota\x18\x07 \x01(\x0b\x32\x0f.flota.v1.Quota\"2\n\x12UpdateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\"\'\n\x10GetCallerRequest\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\"\xdc\x01\n\x11GetCallerResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x10\n\x08managers\x18\x03 \x03(\t\x12\r\n\x05renew\x18\x04 \x01(\x08\x12.\n\nexpires_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x66ormer_root\x18\x06 \x01(\x08\x12\x0c\n\x04root\x18\x07 \x01(\x0c\x12!\n\x08reserved\x18\x08 \x01(\x0b\x32\x0f.flota.v1.Quota\"&\n\x17RenewCertificateRequest\x12\x0b\n\x03\x63sr\x18\x01 \x01(\x0c\"=\n\x18RenewCertificateResponse\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x0c\n\x04root\x18\x02 \x01(\x0c\"\x12\n\x10ListUsersRequest\"\xb1\x01\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.flota.v1.User\x12;\n\x08reserved\x18\x02 \x03(\x0b\x32).flota.v1.ListUsersResponse.ReservedEntry\x1a@\n\rReservedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1e\n\x05value\x18\x02 \x01(\x0b\x32\x0f.flota.v1.Quota:\x02\x38\x01\"!\n\x11RemoveUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"a\n\x12RemoveUserResponse\x12)\n\x0b\x64\x65legations\x18\x01 \x03(\x0b\x32\x14.flota.v1.Delegation\x12\x11\n\tnotifiers\x18\x02 \x03(\t\x12\r\n\x05tasks\x18\x03 \x03(\t\"(\n\nDelegation\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"4\n\x18TransferOwnershipRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\n\n\x02to\x18\x02 \x01(\t\"F\n\x19TransferOwnershipResponse\x12)\n\x0btransferred\x18\x01 \x03(\x0b\x32\x14.flota.v1.Delegation\"K\n\x10HoldRightRequest\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\"\x13\n\x11HoldRightResponse*h\n\x08UserRole\x12\x19\n\x15USER_ROLE_UNSPECIFIED\x10\x00\x12\x14\n\x10USER_ROLE_VIEWER\x10\x01\x12\x16\n\x12USER_ROLE_OPERATOR\x10\x02\x12\x13\n\x0fUSER_ROLE_ADMIN\x10\x03\x32\xe2\x07\n\x05Users\x12S\n\nCreateUser\x12\x1b.flota.v1.CreateUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12U\n\x0b\x43\x65rtifyUser\x12\x1c.flota.v1.CertifyUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nInviteUser\x12\x1b.flota.v1.InviteUserRequest\x1a\x1c.flota.v1.InviteUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x65\n\x10\x41\x63\x63\x65ptInvitation\x12!.flota.v1.AcceptInvitationRequest\x1a\".flota.v1.AcceptInvitationResponse\"\n\x8a\xc9\x18\x06\n\x02\x64\x01\x10\x01\x12S\n\nUpdateUser\x12\x1b.flota.v1.UpdateUserRequest\x1a\x1c.flota.v1.UpdateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tGetCaller\x12\x1a.flota.v1.GetCallerRequest\x1a\x1b.flota.v1.GetCallerResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x65\n\x10RenewCertificate\x12!.flota.v1.RenewCertificateRequest\x1a\".flota.v1.RenewCertificateResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tListUsers\x12\x1a.flota.v1.ListUsersRequest\x1a\x1b.flota.v1.ListUsersResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nRemoveUser\x12\x1b.flota.v1.RemoveUserRequest\x1a\x1c.flota.v1.RemoveUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12h\n\x11TransferOwnership\x12\".flota.v1.TransferOwnershipRequest\x1a#.flota.v1.TransferOwnershipResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12R\n\tHoldRight\x12\x1a.flota.v1.HoldRightRequest\x1a\x1b.flota.v1.HoldRightResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -58,8 +58,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERS'].methods_by_name['TransferOwnership']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_USERS'].methods_by_name['HoldRight']._loaded_options = None
   _globals['_USERS'].methods_by_name['HoldRight']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
-  _globals['_USERROLE']._serialized_start=2694
-  _globals['_USERROLE']._serialized_end=2798
+  _globals['_USERROLE']._serialized_start=2727
+  _globals['_USERROLE']._serialized_end=2831
   _globals['_USER']._serialized_start=121
   _globals['_USER']._serialized_end=511
   _globals['_QUOTA']._serialized_start=513
@@ -74,46 +74,46 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATEUSERRESPONSE']._serialized_end=1020
   _globals['_CERTIFYUSERREQUEST']._serialized_start=1022
   _globals['_CERTIFYUSERREQUEST']._serialized_end=1110
-  _globals['_INVITEUSERREQUEST']._serialized_start=1112
-  _globals['_INVITEUSERREQUEST']._serialized_end=1236
-  _globals['_INVITEUSERRESPONSE']._serialized_start=1238
-  _globals['_INVITEUSERRESPONSE']._serialized_end=1343
-  _globals['_ACCEPTINVITATIONREQUEST']._serialized_start=1345
-  _globals['_ACCEPTINVITATIONREQUEST']._serialized_end=1399
-  _globals['_ACCEPTINVITATIONRESPONSE']._serialized_start=1401
-  _globals['_ACCEPTINVITATIONRESPONSE']._serialized_end=1492
-  _globals['_UPDATEUSERREQUEST']._serialized_start=1495
-  _globals['_UPDATEUSERREQUEST']._serialized_end=1673
-  _globals['_UPDATEUSERRESPONSE']._serialized_start=1675
-  _globals['_UPDATEUSERRESPONSE']._serialized_end=1725
-  _globals['_GETCALLERREQUEST']._serialized_start=1727
-  _globals['_GETCALLERREQUEST']._serialized_end=1766
-  _globals['_GETCALLERRESPONSE']._serialized_start=1769
-  _globals['_GETCALLERRESPONSE']._serialized_end=1989
-  _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=1991
-  _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=2029
-  _globals['_RENEWCERTIFICATERESPONSE']._serialized_start=2031
-  _globals['_RENEWCERTIFICATERESPONSE']._serialized_end=2092
-  _globals['_LISTUSERSREQUEST']._serialized_start=2094
-  _globals['_LISTUSERSREQUEST']._serialized_end=2112
-  _globals['_LISTUSERSRESPONSE']._serialized_start=2115
-  _globals['_LISTUSERSRESPONSE']._serialized_end=2292
-  _globals['_LISTUSERSRESPONSE_RESERVEDENTRY']._serialized_start=2228
-  _globals['_LISTUSERSRESPONSE_RESERVEDENTRY']._serialized_end=2292
-  _globals['_REMOVEUSERREQUEST']._serialized_start=2294
-  _globals['_REMOVEUSERREQUEST']._serialized_end=2327
-  _globals['_REMOVEUSERRESPONSE']._serialized_start=2329
-  _globals['_REMOVEUSERRESPONSE']._serialized_end=2426
-  _globals['_DELEGATION']._serialized_start=2428
-  _globals['_DELEGATION']._serialized_end=2468
-  _globals['_TRANSFEROWNERSHIPREQUEST']._serialized_start=2470
-  _globals['_TRANSFEROWNERSHIPREQUEST']._serialized_end=2522
-  _globals['_TRANSFEROWNERSHIPRESPONSE']._serialized_start=2524
-  _globals['_TRANSFEROWNERSHIPRESPONSE']._serialized_end=2594
-  _globals['_HOLDRIGHTREQUEST']._serialized_start=2596
-  _globals['_HOLDRIGHTREQUEST']._serialized_end=2671
-  _globals['_HOLDRIGHTRESPONSE']._serialized_start=2673
-  _globals['_HOLDRIGHTRESPONSE']._serialized_end=2692
-  _globals['_USERS']._serialized_start=2801
-  _globals['_USERS']._serialized_end=3795
+  _globals['_INVITEUSERREQUEST']._serialized_start=1113
+  _globals['_INVITEUSERREQUEST']._serialized_end=1269
+  _globals['_INVITEUSERRESPONSE']._serialized_start=1271
+  _globals['_INVITEUSERRESPONSE']._serialized_end=1376
+  _globals['_ACCEPTINVITATIONREQUEST']._serialized_start=1378
+  _globals['_ACCEPTINVITATIONREQUEST']._serialized_end=1432
+  _globals['_ACCEPTINVITATIONRESPONSE']._serialized_start=1434
+  _globals['_ACCEPTINVITATIONRESPONSE']._serialized_end=1525
+  _globals['_UPDATEUSERREQUEST']._serialized_start=1528
+  _globals['_UPDATEUSERREQUEST']._serialized_end=1706
+  _globals['_UPDATEUSERRESPONSE']._serialized_start=1708
+  _globals['_UPDATEUSERRESPONSE']._serialized_end=1758
+  _globals['_GETCALLERREQUEST']._serialized_start=1760
+  _globals['_GETCALLERREQUEST']._serialized_end=1799
+  _globals['_GETCALLERRESPONSE']._serialized_start=1802
+  _globals['_GETCALLERRESPONSE']._serialized_end=2022
+  _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=2024
+  _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=2062
+  _globals['_RENEWCERTIFICATERESPONSE']._serialized_start=2064
+  _globals['_RENEWCERTIFICATERESPONSE']._serialized_end=2125
+  _globals['_LISTUSERSREQUEST']._serialized_start=2127
+  _globals['_LISTUSERSREQUEST']._serialized_end=2145
+  _globals['_LISTUSERSRESPONSE']._serialized_start=2148
+  _globals['_LISTUSERSRESPONSE']._serialized_end=2325
+  _globals['_LISTUSERSRESPONSE_RESERVEDENTRY']._serialized_start=2261
+  _globals['_LISTUSERSRESPONSE_RESERVEDENTRY']._serialized_end=2325
+  _globals['_REMOVEUSERREQUEST']._serialized_start=2327
+  _globals['_REMOVEUSERREQUEST']._serialized_end=2360
+  _globals['_REMOVEUSERRESPONSE']._serialized_start=2362
+  _globals['_REMOVEUSERRESPONSE']._serialized_end=2459
+  _globals['_DELEGATION']._serialized_start=2461
+  _globals['_DELEGATION']._serialized_end=2501
+  _globals['_TRANSFEROWNERSHIPREQUEST']._serialized_start=2503
+  _globals['_TRANSFEROWNERSHIPREQUEST']._serialized_end=2555
+  _globals['_TRANSFEROWNERSHIPRESPONSE']._serialized_start=2557
+  _globals['_TRANSFEROWNERSHIPRESPONSE']._serialized_end=2627
+  _globals['_HOLDRIGHTREQUEST']._serialized_start=2629
+  _globals['_HOLDRIGHTREQUEST']._serialized_end=2704
+  _globals['_HOLDRIGHTRESPONSE']._serialized_start=2706
+  _globals['_HOLDRIGHTRESPONSE']._serialized_end=2725
+  _globals['_USERS']._serialized_start=2834
+  _globals['_USERS']._serialized_end=3828
 # @@protoc_insertion_point(module_scope)

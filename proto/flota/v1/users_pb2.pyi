@@ -339,14 +339,19 @@ class InviteUserRequest(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     STACKS_FIELD_NUMBER: _builtins.int
     LIFE_FIELD_NUMBER: _builtins.int
+    QUOTA_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: Global___UserRole.ValueType
-    """Required for a new user. For an existing user, role and stacks must be omitted or match the user's."""
+    """Required for a new user. For an existing user, role, stacks and quota must be omitted or match the user's."""
     @_builtins.property
     def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def life(self) -> _duration_pb2.Duration:
         """Unset = one hour; at most a week."""
+
+    @_builtins.property
+    def quota(self) -> Global___Quota:
+        """Only for operators."""
 
     def __init__(
         self,
@@ -355,10 +360,11 @@ class InviteUserRequest(_message.Message):
         role: Global___UserRole.ValueType = ...,
         stacks: _abc.Iterable[_builtins.str] | None = ...,
         life: _duration_pb2.Duration | None = ...,
+        quota: Global___Quota | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["life", b"life"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["life", b"life", "quota", b"quota"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["life", b"life", "name", b"name", "role", b"role", "stacks", b"stacks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["life", b"life", "name", b"name", "quota", b"quota", "role", b"role", "stacks", b"stacks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

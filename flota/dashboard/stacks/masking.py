@@ -1,0 +1,34 @@
+"""Takes values out of a plan and its messages before a page shows them. Pure."""
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+
+from flota.specs.access.passwords import MASK
+from flota.stacks.plan import Change, Step
+
+# A shorter value is not searched for within a text, where it would match by chance.
+_MIN_SEARCHED = 4
+
+
+def masker(variables: Mapping[str, str]) -> Callable[[str], str]:
+    """Return a function that writes ${NAME} in place of each variable's value, also where `repr` has escaped it."""
+    names = {form: f"${{{name}}}" for name, value in variables.items() for form in (value, repr(value)[1:-1])}
+    longest_first = sorted(names, key=len, reverse=True)
+    patterns = (re.escape(form) if len(form) >= _MIN_SEARCHED else rf"\A{re.escape(form)}\Z" for form in longest_first)
+    pattern = re.compile("|".join(patterns))
+    return lambda text: pattern.sub(lambda found: names[found[0]], text) if names else text
+
+
+def masked_steps(steps: Iterable[Step], mask: Callable[[str], str], *, hides_former: bool = False) -> list[Step]:
+    """Apply `mask` to the steps' values and notes. With `hides_former`, hide the value that a masked one replaces."""
+
+    def masked_change(change: Change) -> Change:
+        old, new = change.old and mask(change.old), change.new and mask(change.new)
+        return replace(change, old=MASK if old and hides_former and new != change.new else old, new=new)
+
+    def masked_step(step: Step) -> Step:
+        step = replace(step, changes=tuple(map(masked_change, step.changes)))
+        return step if mask(step.note) == step.note else step.with_note(mask(step.note))
+
+    return list(map(masked_step, steps))
