@@ -29,6 +29,7 @@ _PHRASES = {
     "GetUnlockKey": "read the unlock key",
     "OpenSession": "log in by {}",
     "PauseUpdate": "pause the update of service {}",
+    "PlanFollowing": "read the plan of a repository for stack {}",
     "PromoteUpdate": "promote the update of service {}",
     "PromoteVolume": "promote a copy of volume {}",
     "PurgeLogs": "purge the logs of {}",

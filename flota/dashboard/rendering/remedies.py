@@ -154,6 +154,8 @@ def _for_admins(command: list[str], cluster: Watched) -> Iterator[Remedy]:
     match command:
         case ["volume", "promote", name]:
             yield Remedy("Promote a copy", f"/resources/volumes/{segment(name)}/promote")
+        case ["notify", "add", "URL"]:
+            yield Remedy("Add a notifier", "/notifications")
         case ["notify", "test", name]:
             yield Remedy("Send a test", f"/notifications/{segment(name)}/test", f"Send a test message to {name}?")
         case ["user", "invite", name]:

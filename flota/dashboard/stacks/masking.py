@@ -5,7 +5,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from flota.specs.access.passwords import MASK
-from flota.stacks.plan import Change, Step
+from flota.stacks.key_changes import Change
+from flota.stacks.plan import Step
 
 # A shorter value is not searched for within a text, where it would match by chance.
 _MIN_SEARCHED = 4

@@ -31,3 +31,21 @@ def test_a_missing_certificate_fails_the_command(people: Path, monkeypatch: pyte
 
     monkeypatch.setenv("FLOTA_CERT_PATH", str(people / "nobody"))
     assert main(["--host", "tcp://127.0.0.1:1", "service", "ls"]) == 1
+
+
+def test_an_invited_user_has_the_quota_at_once(people: Path, flota: Flota) -> None:
+    flota("user", "invite", "olga", "--role=operator", "--stack=pr-*", "--max-cpus=4", "--max-memory=8G")
+    assert flota("user", "ls", "--format", "{{.CPUs}}, {{.Memory}}").out == "0 of 4, 0B of 8GiB\n"
+    assert "exists with another quota" in flota("user", "invite", "olga", "--max-cpus=5").err
+    assert "It works once" in flota("user", "invite", "olga", "--max-cpus=4").err
+    assert "a quota is for operators" in flota("user", "invite", "vic", "--role=viewer", "--max-cpus=1").err
+    assert flota("user", "ls", "-q").out == "olga\n"
+
+
+def test_a_role_that_drops_limits_gets_a_warning(people: Path, flota: Flota) -> None:
+    flota("user", "invite", "olga", "--role=operator", "--stack=pr-*", "--max-cpus=4")
+    assert not flota("user", "update", "olga", "--role=operator").err
+    warnings = flota("user", "update", "olga", "--role=viewer").err
+    assert "olga gains the logs of every stack" in warnings
+    assert "olga loses the quota of 4 CPUs" in warnings
+    assert not flota("user", "update", "olga", "--role=admin").err

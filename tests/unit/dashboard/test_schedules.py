@@ -25,7 +25,7 @@ async def test_a_scheduled_job_shows_its_runs_and_can_be_run(site):
 
 
 async def test_notifiers_are_listed_without_their_urls(site):
-    assert "flota notify add" in await site.get("/notifications")
+    assert "No notifiers yet" in await site.get("/notifications")
     await site.cluster.session.control.CreateNotifier(
         CreateNotifierRequest(name="hook", url="json://127.0.0.1:1/t0ken")
     )

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from flota.cli.stack.project import load_stack
-from flota.stacks.editing import Deployed, read_edited
+from flota.stacks.editing import Deployed, read_edited, variables_of
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack, StackState
 from flota.stacks.source import HIDDEN
@@ -187,3 +187,26 @@ def test_a_built_image_stays_and_a_changed_build_is_refused() -> None:
     assert read_edited("shop", text, deployed(first)).services[0].task.container.image == image
     with pytest.raises(ComposeError, match="no image is built here"):
         read_edited("shop", text.replace("A:", "B:"), deployed(first))
+
+
+def test_an_edit_with_given_variables_equals_a_deploy_with_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, given = loaded(SHOP), {"TAG": "8", "PASSWORD": "new $one", "REGION": "west", "TOKEN": "new-token"}
+    assert variables_of(first.source.text) == ["LEVEL", "PASSWORD", "REGION", "TAG", "TOKEN"]
+    edited = read_edited("shop", first.source.text, deployed(first), given)
+    for name, value in given.items():
+        monkeypatch.setenv(name, value)
+    assert edited.services == loaded(SHOP).services
+    assert [spec.data for spec in (*edited.secrets, *edited.configs)] == [b"new-token", b"version 8"]
+    assert edited.source == first.source
+
+
+def test_a_deployed_value_is_not_kept_in_place_of_a_given_variable() -> None:
+    first = loaded("services: {web: {image: web, environment: {URL: '${PASSWORD}@${REGION}'}}}")
+    with pytest.raises(ComposeError, match="deployed with the variable REGION"):
+        read_edited("shop", first.source.text, deployed(first), {"PASSWORD": "new"})
+
+
+def test_a_hook_gets_a_given_variable() -> None:
+    text = "services: {web: {image: web, post_start: [{command: a, environment: [ZONE]}]}}"
+    assert variables_of(text) == ["ZONE"]
+    assert "ZONE=b" in str(read_edited("shop", text, Deployed(), {"ZONE": "b"}).services[0])

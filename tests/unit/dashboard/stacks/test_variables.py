@@ -1,0 +1,59 @@
+"""The editor's fields for the variables of a file."""
+
+from flota.client import lookup
+from flota.dashboard.rendering.actions import JOBS
+from tests.unit.dashboard.conftest import Site
+from tests.unit.dashboard.forms import Forms
+
+FILE = """services:
+  web:
+    image: web:1
+    environment: {URL: "db://app:${PASSWORD:?set it in .env}@db", LEVEL: "${LEVEL-info}"}
+"""
+
+
+async def submit(site: Site, page: str, action: str, text: str = FILE, **typed: str) -> str:
+    """Send the editor's form, without its checkboxes."""
+    fields = Forms(page).by_button["Show the plan"][1]
+    fields = {name: value for name, value in fields.items() if not name.startswith(("unset_", "prune"))}
+    page = await site.post(action, **fields | {"name": "shop", "text": text} | typed)
+    if "is being deployed" in page:
+        await site.server.app[JOBS].of("stack shop").task
+    return page
+
+
+async def environment(site: Site) -> set[str]:
+    return set((await lookup.service(site.cluster.session, "shop_web")).spec.task.container.env)
+
+
+async def test_typed_values_are_deployed_but_never_shown_and_a_blank_one_is_unset(site: Site) -> None:
+    pages = [await submit(site, await site.get("/new-stack"), "/plan")]
+    assert "set it in .env" in pages[0]
+    assert {"secret_PASSWORD", "secret_LEVEL"} <= Forms(pages[0]).by_button["Show the plan"][1].keys()
+    pages.append(await submit(site, pages[-1], "/plan", secret_PASSWORD="hunter2 $x"))
+    pages.append(await submit(site, pages[-1], "/deploy"))
+    assert await environment(site) == {"URL=db://app:hunter2 $x@db", "LEVEL=info"}
+
+    pages.append(await site.get("/stacks/shop/edit"))
+    assert "No changes" in await submit(site, pages[-1], "/plan"), "a blank field keeps the deployed value"
+    pages.append(await submit(site, pages[-1], "/plan", secret_PASSWORD="hunter3"))
+    assert "db://app:${PASSWORD}@db</ins>" in pages[-1]
+    pages += [await submit(site, pages[-1], "/deploy"), await site.get("/stacks/shop"), await site.get("/audit")]
+    assert await environment(site) == {"URL=db://app:hunter3@db", "LEVEL=info"}
+    assert [number for number, page in enumerate(pages) if "hunter" in page] == []
+
+
+async def test_an_error_does_not_quote_a_value_and_a_value_can_be_cleared(site: Site) -> None:
+    text = "services: {web: {image: 'web:1', deploy: {replicas: '${COUNT:-2}'}}}"
+    page = await submit(site, await site.get("/new-stack"), "/plan", text, secret_COUNT="hunter2")
+    assert ('id="error"' in page, "hunter2" in page) == (True, False)
+    page = await submit(site, page, "/plan", text)
+    assert 'id="error"' in page
+    assert "The plan" in await submit(site, page, "/plan", text, unset_COUNT="1")
+
+
+async def test_a_default_is_not_deployed_in_place_of_a_forgotten_value(site: Site) -> None:
+    text = FILE.replace(":?set it in .env", ":-default")
+    page = await submit(site, await site.get("/new-stack"), "/plan", text, secret_PASSWORD="hunter2")
+    assert "enter the variables again" in await submit(site, page, "/deploy", text, kept="unknown")
+    assert site.server.app[JOBS].of("stack shop") is None
