@@ -83,11 +83,11 @@ class BrowserSession:
         self.results[id] = template, data
         return id
 
-    def keep_variables(self, values: Mapping[str, str]) -> str:
-        """Keep an editor's variables until its next request, and return their id. Only the newest are kept."""
+    def keep_variables(self, values: Mapping[str, str], id: str) -> str:
+        """Keep an editor's variables until its next request, and return `id` or a new one. Only the newest are kept."""
         while len(self.variables) >= _MAX_PAGES:
             del self.variables[next(iter(self.variables))]
-        id = secrets.token_urlsafe(9)
+        id = id or secrets.token_urlsafe(9)
         self.variables[id] = values
         return id
 

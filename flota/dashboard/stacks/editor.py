@@ -87,6 +87,8 @@ class Draft:
     # The variables of the text, and the values that the user has typed for them.
     variables: list[str] = field(default_factory=list)
     values: dict[str, str] = field(default_factory=dict, repr=False)
+    # The id under which the browser's session keeps `values`.
+    values_id: str = ""
 
     @property
     def digest(self) -> str:
@@ -120,7 +122,7 @@ async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
             "warnings": [Finding.of(warning).edited(mask) for warning in draft.warnings],
             "steps": masked_steps(draft.plan.steps, mask, hides_former=True) if draft.plan else (),
             "deployed_variables": await asyncio.to_thread(variables_of, draft.stored),
-            "kept": browser_session_of(request).keep_variables(draft.values) if draft.values else "",
+            "kept": browser_session_of(request).keep_variables(draft.values, draft.values_id) if draft.values else "",
         }
 
     return await show(request, "edit.html", make, live=False)
@@ -227,15 +229,16 @@ async def _take_values(request: web.Request, draft: Draft) -> None:
 
     Raises ClientError if earlier values are lost, because a default must not take their place.
     """
-    form, id = await request.post(), await field_of(request, "kept")
-    earlier = browser_session_of(request).variables.pop(id, {})
+    form = await request.post()
+    draft.values_id = await field_of(request, "kept")
+    earlier = browser_session_of(request).variables.pop(draft.values_id, {})
     draft.variables = await asyncio.to_thread(variables_of, draft.text)
     for name in draft.variables:
         if typed := str(form.get(SECRET_FIELD + name, "")):
             draft.values[name] = typed
         elif name in earlier and f"unset_{name}" not in form:
             draft.values[name] = earlier[name]
-    if id and not earlier:
+    if draft.values_id and not earlier:
         raise ClientError(_FORGOTTEN)
 
 
