@@ -32,6 +32,7 @@ _INSTEAD_OF_STEP = {
     "--stack": "use “Invite again” or “Change” in that row",
     "--in-place": "restore it “Into a new volume”",
     "--node": "only the command line can choose among them",
+    "--git-secret": "chosen under “Login”",
     "--prune": "the checkbox “Remove what the file no longer names”",
 }
 # Backticks stay in a value as `repr` writes it, and in a program's output.

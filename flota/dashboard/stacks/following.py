@@ -16,10 +16,11 @@ from flota.dashboard.rendering.questions import confirm
 from flota.dashboard.stacks.masking import masked_steps
 from flota.dashboard.stacks.stacks import require_stack
 from flota.specs import versions
-from flota.specs.access.ownership import STACK
+from flota.specs.access.ownership import BACKUP_SECRET, STACK
 from flota.specs.access.sharing import is_shared, shared_with
 from flota.specs.errors import BadValue
 from flota.specs.findings import Finding
+from flota.specs.routing.reverse_proxy import PURPOSE
 from flota.specs.stacks.git_sync import NOT_BUILT, short
 from flota.specs.syntax.units import duration_message, parse_duration
 from flota.stacks.plan import DeployPlan
@@ -37,17 +38,19 @@ _SECRETS = {
     "webhook_secret": "The key that signs webhooks",
 }
 _SWITCHES = {
-    "prune": "Remove services that a commit no longer names",
+    "prune": "Remove what the file no longer names",
     "undo_drift": "Undo manual changes",
     "holds_failures": "Hold a commit that fails, instead of rolling it back",
 }
 
 
 def _secret_names(request: web.Request) -> list[str]:
-    """Return the names of the secrets of the user's stacks, and of those that are shared with them."""
+    """Return the names of the secrets of the user's stacks, and of those shared with them, that serve nothing else."""
     rights, names = browser_session_of(request).rights, set()
     for secret in request.app[CLUSTER].tables.secrets.values():
         labels = secret.spec.annotations.labels
+        if PURPOSE in labels or BACKUP_SECRET in labels:
+            continue
         if rights.change(labels.get(STACK, "")) or any(is_shared(shared_with(labels), one) for one in rights.stacks):
             names.add(versions.name_of(secret))
     return sorted(names)

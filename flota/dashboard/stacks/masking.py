@@ -1,5 +1,6 @@
 """Takes values out of a plan and its messages before a page shows them. Pure."""
 
+import json
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
@@ -12,9 +13,15 @@ from flota.stacks.plan import Step
 _MIN_SEARCHED = 4
 
 
+def _forms(value: str) -> set[str]:
+    """Return the value as it is, and as errors and plans quote it."""
+    quoted = (repr(value), json.dumps(value), json.dumps(value, ensure_ascii=False))
+    return {value, *(text[1:-1] for text in quoted)}
+
+
 def masker(variables: Mapping[str, str]) -> Callable[[str], str]:
-    """Return a function that writes ${NAME} in place of each variable's value, also where `repr` has escaped it."""
-    names = {form: f"${{{name}}}" for name, value in variables.items() for form in (value, repr(value)[1:-1])}
+    """Return a function that writes ${NAME} in place of each variable's value, also where it is escaped."""
+    names = {form: f"${{{name}}}" for name, value in variables.items() for form in _forms(value)}
     longest_first = sorted(names, key=len, reverse=True)
     patterns = (re.escape(form) if len(form) >= _MIN_SEARCHED else rf"\A{re.escape(form)}\Z" for form in longest_first)
     pattern = re.compile("|".join(patterns))

@@ -18,8 +18,8 @@ from flota.specs.access.ownership import STACK
 from flota.specs.errors import BadValue
 from flota.specs.findings import Finding
 from flota.specs.volumes.backup_rules import mount_of
-from flota.specs.volumes.backup_syntax import PERIODS, plan_of, plan_text
-from flota.specs.volumes.writers import lasting_volumes
+from flota.specs.volumes.backup_syntax import PERIODS, plan_of, plan_tree
+from flota.specs.volumes.claims import claims_of
 from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
@@ -49,7 +49,7 @@ def _is_mount_of(volume: str, mount: Mount | None) -> bool:
 
 
 def _holder(volume: str, spec: ServiceSpec) -> Holder | None:
-    paths = [mount.target for mount in lasting_volumes(spec.task.container.mounts) if _is_mount_of(volume, mount)]
+    paths = [mount.target for mount in claims_of(spec).volumes.mounts if _is_mount_of(volume, mount)]
     plans = [plan for plan in spec.backups if _is_mount_of(volume, mount_of(plan, spec))]
     return Holder(spec.annotations.name, spec.annotations.labels.get(STACK, ""), paths[0], plans) if paths else None
 
@@ -79,7 +79,7 @@ async def plans(request: web.Request) -> web.StreamResponse:
             "holders": [holder for holder in holders if rights.change(holder.stack)],
             "targets": [target.name for target in cluster.storage.targets],
             "periods": PERIODS,
-            "plan_text": plan_text,
+            "plan_tree": plan_tree,
         }
 
     return await show(request, "backup_plans.html", make, live=False)

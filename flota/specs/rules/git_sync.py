@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 
 from flota.specs.access.passwords import MASK
 from flota.specs.errors import SpecError
+from flota.specs.messages.diagnostics import Wording, flag
 from flota.specs.rules.names import check_duration
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.v1.following_pb2 import FollowSpec
@@ -44,7 +45,7 @@ def check_follow(spec: FollowSpec) -> None:
         raise SpecError("known_hosts", f"the known hosts are larger than {_MAX_KNOWN_HOSTS >> 10}KiB")
 
 
-def _url_error(spec: FollowSpec) -> str:
+def _url_error(spec: FollowSpec) -> Wording:
     url, needed = spec.url, "https://HOST/PATH, ssh://USER@HOST/PATH, USER@HOST:PATH, http:// or git:// is needed"
     if len(url) > _LONGEST or not url.isprintable() or " " in url:
         return needed
@@ -58,7 +59,7 @@ def _url_error(spec: FollowSpec) -> str:
         if scheme not in _SCHEMES or not parts.hostname or parts.netloc.startswith("-"):
             return needed
         if parts.password or (parts.username and scheme != "ssh"):
-            return "all users could read a login in the URL: put that into a secret, --git-secret"
+            return "all users could read a login in the URL: put that into a secret, " + flag("--git-secret")
     elif not _SHORT_SSH.fullmatch(url):
         return needed
-    return "SSH needs a private key: --git-secret" if scheme == "ssh" and not spec.git_secret else ""
+    return "SSH needs a private key: " + flag("--git-secret") if scheme == "ssh" and not spec.git_secret else ""

@@ -51,7 +51,7 @@ async def test_the_plan_names_a_replaced_stack_and_is_shown_again_after_a_commit
 @pytest.mark.parametrize(
     ("typed", "commit", "error"),
     [
-        ({"url": "https://ann:hunter2@git.test/shop"}, WEB, "a login in the URL"),
+        ({"url": "https://ann:hunter2@git.test/shop"}, WEB, "put that into a secret, chosen under “Login”"),
         ({"url": "https://hunter2@git.test/shop"}, WEB, "a login in the URL"),
         ({"every": "often"}, WEB, "time between checks"),
         ({"name": "sh op"}, WEB, "sh op"),

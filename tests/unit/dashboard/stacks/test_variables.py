@@ -57,3 +57,9 @@ async def test_a_default_is_not_deployed_in_place_of_a_forgotten_value(site: Sit
     page = await submit(site, await site.get("/new-stack"), "/plan", text, secret_PASSWORD="hunter2")
     assert "enter the variables again" in await submit(site, page, "/deploy", text, kept="unknown")
     assert site.server.app[JOBS].of("stack shop") is None
+
+
+async def test_a_plan_hides_a_value_that_it_escapes_or_that_is_short(site: Site) -> None:
+    text = "services: {web: {image: 'web:1', command: [run, '${KEY}'], environment: {PIN: '${PIN}'}}}"
+    page = await submit(site, await site.get("/new-stack"), "/plan", text, secret_KEY='hunter"2\\é$', secret_PIN="417")
+    assert ("${KEY}" in page.partition("The plan")[2], "hunter" in page, ">417<" in page) == (True, False, False)

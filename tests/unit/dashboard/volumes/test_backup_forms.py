@@ -41,7 +41,9 @@ async def stored(site: Site) -> list[str]:
         ({"secret_private_key": "hunter2", "secret_key": "hunter2"}, "give either"),
     ],
 )
-async def test_a_refused_target_leaves_no_secret_in_the_swarm_or_on_the_page(site: Site, tmp_path, typed, error) -> None:
+async def test_a_refused_target_leaves_no_secret_in_the_swarm_or_on_the_page(
+    site: Site, tmp_path, typed, error
+) -> None:
     page = await site.post("/backup-targets", **{**NAS, "url": str(tmp_path), "back": BACKUPS} | typed)
     assert error in page.partition('id="notes"')[2]
     assert "hunter2" not in page
@@ -73,7 +75,8 @@ async def test_a_volume_gets_a_plan_that_a_deploy_keeps_until_it_is_taken_away(s
     assert "backed up there already" in await site.post(PLANS, **form)
     await site.deploy(SHOP.replace("services: {", "services: {web: {image: web}, "))
     assert await plans() == [{"path": "/data", "to": "nas", "schedule": "@daily", "keep_daily": 7}]
-    assert "keep-daily=7" not in await site.get(PLANS.replace("data", "logs"))
+    assert "keep daily</span> 7" in await site.get(PLANS)
+    assert "keep daily" not in await site.get(PLANS.replace("data", "logs"))
     question = await site.press(PLANS, "Remove")
     assert "the backups of volume shop_data to nas end" in question
     assert await plans()
@@ -84,7 +87,9 @@ async def test_a_volume_gets_a_plan_that_a_deploy_keeps_until_it_is_taken_away(s
 @pytest.mark.parametrize(
     ("rights", "may_plan"), [(["viewer"], False), (["operator", "blog"], False), (["operator", "shop"], True)]
 )
-async def test_only_admins_get_the_form_of_targets_and_only_owners_that_of_plans(routed: Site, rights, may_plan) -> None:
+async def test_only_admins_get_the_form_of_targets_and_only_owners_that_of_plans(
+    routed: Site, rights, may_plan
+) -> None:
     await log_in(routed, "abe", "admin")
     await routed.deploy(SHOP)
     await log_in(routed, "ann", *rights)
