@@ -29,7 +29,7 @@ routes = web.RouteTableDef()
 
 _PATH = "/resources/volumes/{name}/plans"
 _FIELDS = ("to", "schedule", "time_zone", *(f"keep_{period}" for period in PERIODS), "before", "after")
-_TEMPLATE = re.compile(r"\{\{.*?\}\}")
+_TEMPLATE = re.compile(r"\{\{[^{}]*\}\}")
 
 
 class Holder(NamedTuple):

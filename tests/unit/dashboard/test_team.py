@@ -243,7 +243,7 @@ async def test_an_admin_manages_users_and_searches_the_audit_log(routed: Site) -
     await log_in(routed, "ada", "admin")
     assert f"https://{HOST}/invite/" in await routed.post("/users", name="ben", role="operator", stacks="shop, blog")
     assert "ben is operator of wiki<" in await routed.post("/users/ben/role", role="operator", stacks="wiki")
-    assert "ben is viewer<" in await routed.post("/users/ben/role", role="viewer", stacks="wiki")
+    assert "ben is viewer<" in await routed.confirm(await routed.post("/users/ben/role", role="viewer", stacks="wiki"))
     assert "/users/ben/" not in await routed.post("/users/ben/remove")
     assert f"https://{HOST}/hooks/" in await routed.post("/services/shop_web/hook")
     records = [AuditRecord(who="user ben", call="RemoveNode", error="no"), AuditRecord(who="root", call="UpdateNode")]

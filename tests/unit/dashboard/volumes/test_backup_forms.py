@@ -4,8 +4,10 @@ import pytest
 from google.protobuf.empty_pb2 import Empty
 
 from flota.client import lookup
+from flota.dashboard.volumes.backup_plans import holders_of
 from flota.specs.volumes.backup_syntax import plan_tree
 from flota.v1.control_pb2 import ListSecretsRequest
+from flota.v1.specs_pb2 import ServiceSpec
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.logins import log_in
 from tests.unit.dashboard.routed import routed
@@ -97,3 +99,10 @@ async def test_only_admins_get_the_form_of_targets_and_only_owners_that_of_plans
     await routed.get(PLANS, 200 if may_plan else 403)
     async with routed.client.post(routed.url("/backup-targets"), data={"csrf": routed.csrf, **NAS}) as answer:
         assert answer.status == 403
+
+
+def test_a_template_holds_the_plans_of_the_volumes_that_it_names() -> None:
+    mount = {"type": "TYPE_VOLUME", "source": "db-{{.Task.Slot}}", "target": "/data"}
+    spec = ServiceSpec(task={"container": {"mounts": [mount]}}, backups=[{"to": "nas"}])
+    assert [holder.plans for holder in holders_of("db-2", [spec])] == [list(spec.backups)]
+    assert holders_of("web-2", [spec]) == []
