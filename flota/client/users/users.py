@@ -1,5 +1,7 @@
 """Invitations, the use of quotas, and the findings of changes to users."""
 
+lazy import grpc
+
 from flota.specs.findings import Finding
 from flota.specs.syntax.units import format_cpus, format_size
 from flota.v1.users_pb2 import (
@@ -24,8 +26,14 @@ async def invite_user(session: Session, request: InviteUserRequest) -> InviteUse
 
 
 async def find_user(session: Session, name: str) -> User:
-    """Return the user, or an empty message if there is none."""
-    users = (await session.users.ListUsers(ListUsersRequest())).users
+    """Return the user, or an empty message if there is none that the caller may see."""
+    try:
+        users = (await session.users.ListUsers(ListUsersRequest())).users
+    except grpc.aio.AioRpcError as error:
+        if error.code() != grpc.StatusCode.PERMISSION_DENIED:
+            raise
+        # The change that follows is refused too. The audit log must have that attempt.
+        return User()
     return next((user for user in users if user.name == name), User())
 
 
