@@ -219,11 +219,15 @@ def test_an_unanswered_request_is_retried_unless_it_may_have_had_an_effect(door:
     assert ask("/dropped/c", b"x")[0] == 502
 
 
-def test_requests_are_logged_only_on_routes_with_an_access_log(door: Callable[..., Ask], tmp_path: Path) -> None:
+def test_requests_are_logged_only_on_routes_with_an_access_log(
+    door: Callable[..., Ask], tmp_path: Path, haproxy: tuple[int, int]
+) -> None:
     ask = door("*,access-log", "/quiet")
     assert ask("/quiet/x")[0] == 200
     assert ask("/a%20b?token=secret", body=b"x", host="Shop.example.com:80")[0] == 200
-    assert ask("/c", host="a b")[0] == 200
+    # A space in the host must not add a word to the line. The newest HAProxy refuses such a host.
+    place, status = (["GET", "a%20b/c"], 200) if haproxy <= (3, 0) else (["<BADREQ>", "-<BADREQ>"], 400)
+    assert ask("/c", host="a b")[0] == status
 
     def lines() -> list[str]:
         return [line for line in (tmp_path / "haproxy.log").read_text().splitlines() if line[:1].isdigit()]
@@ -233,7 +237,7 @@ def test_requests_are_logged_only_on_routes_with_an_access_log(door: Callable[..
     # The first line is the fixture's readiness request.
     assert [line[2:6] for line in words[1:]] == [
         ["127.0.0.1", "POST", "shop.example.com/a%20b", "200"],
-        ["127.0.0.1", "GET", "a%20b/c", "200"],
+        ["127.0.0.1", *place, str(status)],
     ]
 
 
