@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -12,7 +13,7 @@ from flota.manager.control.label_filters import matching_as_shown
 from flota.manager.findings.data import ended_files
 from flota.manager.findings.services import of_changes
 from flota.manager.operations import Operation
-from flota.manager.operations.admission.admission import Stage, admit
+from flota.manager.operations.admission.admission import Stage, admit, admit_in_steps
 from flota.manager.operations.admission.change import Change, changes_in
 from flota.manager.operations.admission.image_volumes import keep_one_replica
 from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
@@ -25,9 +26,10 @@ from flota.manager.operations.swarm.git_sync import note_service_rollback
 from flota.manager.problems.rules.jobs import failed_dependency
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound
 from flota.specs.findings import Finding, Severity, at_least, by_severity, to_message
 from flota.specs.services.replicas import replicas_of
+from flota.specs.volumes.claims import Kind, claims_of
 from flota.stacks.last_deploys import DockerDeploy
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
@@ -87,6 +89,7 @@ class Services(ControlBase):
             admit(Stage.RESULT, Proposal(tx, op, Origin(intent_of(tx, request)), changes_in(tx)))
             return service
 
+        await self._ask_nodes(request, create)
         made = await self._operate(create)
         created = self._store.services.get(id) or made
         findings = await self._findings(Change(None, created))
@@ -107,6 +110,7 @@ class Services(ControlBase):
             admit(Stage.RESULT, Proposal(tx, op, origin, changes_in(tx)))
             return next((change.before for change in changes_in(tx) if change.before), changed), changed
 
+        await self._ask_nodes(request, update)
         before, changed = await self._operate(update)
         after = self._store.services.get(changed.id)
         if after is None:
@@ -115,6 +119,23 @@ class Services(ControlBase):
         return UpdateServiceResponse(
             service=after, warnings=at_least(Severity.WARNING, findings), findings=to_message(findings)
         )
+
+    async def _ask_nodes(
+        self, request: CreateServiceRequest | UpdateServiceRequest, change: Callable[[Transaction, Operation], object]
+    ) -> None:
+        """Run the rules that ask the nodes, on a trial, if the service has volumes beside paths of its node."""
+        claims = claims_of(request.spec)
+        if not claims.volumes or not any(one.kind in (Kind.BIND, Kind.DEVICE) for one in claims.written):
+            return
+        tx = self._store.trial()
+        with self._operations.begin(current_caller()) as op:
+            try:
+                origin = Origin(intent_of(tx, request))
+                await op.attempt(tx, lambda trial: change(trial, op))
+            except FlotaError:
+                # The request itself reports and records this refusal.
+                return
+            await admit_in_steps(Stage.DRY_RUN, Proposal(tx, op, origin, changes_in(tx)))
 
     async def PauseUpdate(self, request: PauseUpdateRequest, context: Any) -> PauseUpdateResponse:
         """Pause a service's update. Raises NotFound, FailedPrecondition (no update in progress)."""

@@ -22,6 +22,7 @@ from flota.specs.task_states import is_replica
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.claims import Kind, claims_in, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
+from flota.specs.volumes.failover import may_leave
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import Mount, TaskState
@@ -154,7 +155,7 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
     remedy = f"to keep the service with its data, constrain it to node.hostname=={hostname}"
     without = f"its tasks go on without the data on {hostname}"
     per_node = {mount.source for mount in forecast.per_node_volumes(spec, {}, tables) if not mount.volume_node_affinity}
-    kept = set() if bind_homes.may_leave(spec) else {home.path for home in bind_homes.homes_of(task, tables)}
+    kept = set() if may_leave(spec) else {home.path for home in bind_homes.homes_of(task, tables)}
     waits = f"does not move: unless it is on a network file system, the task waits for {hostname}"
     way_out = "copy it to another node, and name that in a constraint"
     for mount in claims_of(task).volumes.written.mounts:

@@ -5,7 +5,8 @@ from collections import defaultdict
 
 from flota.manager.eligibility.eligibility import next_task, why_excluded
 from flota.manager.eligibility.nodes import is_available
-from flota.manager.homes.placement import bind_homes
+from flota.manager.homes.placement import bind_homes, homes
+from flota.manager.homes.placement.task_data import missing_on
 from flota.manager.homes.preflight.bind_sources import MAX_NODES, CheckTask, ask
 from flota.manager.homes.preflight.forecast import listed
 from flota.manager.store import ReadTables
@@ -38,7 +39,12 @@ async def _correct(
     tasks: list[PlannedTask], task: Task, sources: set[str], nodes: list[Node], tables: ReadTables, check: CheckTask
 ) -> Finding | None:
     answers = await ask(nodes[:MAX_NODES], sources, check)
-    suitable = [one for one in answers.having if not bind_homes.left_behind(task, one, answers.shared[one.id], tables)]
+    carried = homes.homes_of(task, tables)
+    suitable = [
+        one
+        for one in answers.having
+        if not missing_on(one, task, tables, carried=carried, shared=answers.shared[one.id])
+    ]
     paths = ", ".join(sorted(sources))
     if not suitable and (unknown := [*answers.silent, *nodes[MAX_NODES:]]):
         return Finding(f"could not check the bind source {paths} on {listed(unknown)}")

@@ -19,7 +19,7 @@ from flota.specs.access.ownership import queue_owner
 from flota.specs.networks.listening_ports import (
     reported_ports,
 )
-from flota.specs.task_states import is_sent_as_set_aside, short_name
+from flota.specs.task_states import is_replica, is_sent_as_set_aside, short_name
 from flota.specs.volumes.claims import Claims, claims_of
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
@@ -287,10 +287,32 @@ class Tasks:
         return self._stopping_writer(task) if writes else None
 
     def _stopping_writer(self, task: Task) -> Controller | None:
-        """Return a stopping task of any service that may still write to a volume or bind source of `task`."""
+        """Return a stopping task that may still write to a volume or bind source of `task`.
+
+        A task whose service was already writing beside that of `task` is no danger, however long it takes to stop.
+        """
         stopping = [other for other in self._controllers.values() if other.ends and other.may_write]
         volumes = self._written_volumes(task) if stopping else set()
-        return next((other for other in stopping if volumes & self._written_volumes(other.task)), None)
+        for other in stopping:
+            if (common := volumes & self._written_volumes(other.task)) and not self._wrote_beside(task, other, common):
+                return other
+        return None
+
+    def _wrote_beside(self, task: Task, other: Controller, common: set[str]) -> bool:
+        """Whether a replica of the task's service has written to all this storage while `other` ran."""
+        if not other.status.container.HasField("started_at") or not is_replica(other.task):
+            return False
+        since = other.status.container.started_at.ToNanoseconds()
+        return any(
+            own.task.service_id == task.service_id
+            and is_replica(own.task)
+            and (own.task.service_id, own.task.slot) != (other.task.service_id, other.task.slot)
+            and own.status.container.HasField("started_at")
+            # The last status of a task that has ended has the time of its end.
+            and (own.runs or own.status.timestamp.ToNanoseconds() > since)
+            and common <= self._written_volumes(own.task)
+            for own in self._controllers.values()
+        )
 
     def _written_volumes(self, task: Task) -> set[str]:
         claims = claims_of(as_it_runs(task, self._parts.node)) if claims_of(task) else Claims()

@@ -17,6 +17,7 @@ from flota.terminal.output.screen import echo
 from flota.terminal.session import Session, with_session
 lazy from flota.admin.packaging.libraries import PROCESSORS
 lazy from flota.admin.packaging.own_files import load_before_deletion
+lazy from flota.admin.upgrade.failovers import warn_of_blocked_failovers
 lazy from flota.admin.upgrade.packages import PackageFile, distribute, own_package, package_folder, read_files
 lazy from flota.admin.upgrade.plan import Snapshot, UpgradePlan, in_order, is_manager, name_of
 lazy from flota.admin.upgrade.protections import print_missing_protections
@@ -114,6 +115,7 @@ async def upgrade(
     _refuse_other_builds(snapshot, packages)
     if check:
         _print_check(snapshot, target, form)
+        await warn_of_blocked_failovers(session)
         return
     if target.refusal:
         raise CommandFailed(target.refusal)

@@ -1,4 +1,4 @@
-"""Keeps the only writer of a bind mount on the node that has its files. Pure.
+"""Keeps the only writer of a bind mount, or the replicas that share it, on the node that has its files. Pure.
 
 That node is the bind source's home. The `device` of a volume counts as a bind source. A task that has to leave its home
 goes only to a node on which the source is shared storage, or which the user has allowed. tracking/bind_tracker.py
@@ -14,23 +14,23 @@ from flota.manager.homes.states import lineages
 from flota.manager.reports.availability import availability, awaits_reboot
 from flota.manager.store import ReadTables
 from flota.specs.access.ownership import STACK
-from flota.specs.constraints import names_a_node, placement_selects
+from flota.specs.constraints import placement_selects
 from flota.specs.nodes.node_names import node_name
-from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.replicas import has_one_replica, replicas_of
 from flota.specs.services.task_templates import expand, has_former_slice
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_release, is_replica, is_wanted, template_slot
 from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.copies import is_leased
+from flota.specs.volumes.failover import may_leave
 from flota.specs.volumes.host_paths import data_device
 from flota.specs.volumes.writers import is_only_writer, on_loss
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
-from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
+from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, PortConfig, TaskState
 
 
 def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
-    """Return the homes of the bind sources that the task's slot writes exclusively or would create.
+    """Return the homes of the bind sources that the task writes alone, shares with all replicas, or would create.
 
     Some of these homes may not be stored yet.
     """
@@ -41,10 +41,39 @@ def homes_of(task: Task, tables: ReadTables) -> list[BindHome]:
     homes = {path: _home(path, task, service, tables) for path in paths}
     for mount in mounts:
         path = expand(mount.source, task, None)
+        if path not in paths and not mount.read_only:
+            homes[path] = _home_of_replicas(path, task, service, tables)
         is_created = mount.bind_create_source and has_one_replica(service.spec)
         if (is_created or path in paths) and homes.get(path) is None:
             homes[path] = _home_in_stack(path, task, service, tables, is_created=is_created)
     return [home for home in homes.values() if home is not None]
+
+
+def _home_of_replicas(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
+    """Return the path's home if all replicas write to one node's directory.
+
+    That is so if they began as one, or if all of them run there. Once one has started on another node, the path is
+    shared storage or each node has its own.
+    """
+    spec, name = service.spec, service.spec.annotations.name
+    needs_own_node = spec.task.placement.max_replicas == 1 or any(
+        port.publish_mode == PortConfig.PUBLISH_MODE_HOST and port.published_port for port in spec.endpoint.ports
+    )
+    if not spec.HasField("replicated") or needs_own_node or may_leave(spec):
+        return None
+    stored = stored_home(name, path, tables)
+    if not (node_id := stored.node_id if stored is not None else task.node_id):
+        return None
+    tasks = tables.tasks.by("service", service.id)
+    for one in (one for one in tasks if one.node_id and one.node_id != node_id):
+        is_news = stored is None or is_wanted(one) or one.meta.created_index > stored.meta.version.index
+        if is_news and is_replica(one) and _has_started(one):
+            return None
+    if stored is not None or (node := tables.nodes.get(node_id)) is None:
+        return stored
+    if sum(map(_runs, filter(is_replica, tasks))) < max(replicas_of(service), 2):
+        return None
+    return BindHome(id=_id_of(name, path), service=name, path=path, node_id=node.id, hostname=node_name(node))
 
 
 def _devices(task: Task, tables: ReadTables) -> Iterator[Mount]:
@@ -85,8 +114,11 @@ def _id_of(service_name: str, path: str) -> str:
 
 def paths_of(task: Task, tables: ReadTables) -> set[str]:
     """The bind sources in which the task may keep data."""
-    mounts = (*claims_of(task).binds.written.mounts, *_devices(task, tables))
-    return {expand(mount.source, task, None) for mount in mounts}
+    return {expand(mount.source, task, None) for mount in _data_mounts(task, tables)}
+
+
+def _data_mounts(task: Task, tables: ReadTables) -> list[Mount]:
+    return [*claims_of(task).binds.written.mounts, *_devices(task, tables)]
 
 
 def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHome | None:
@@ -142,6 +174,20 @@ def left_homes(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> li
     return [] if _keeps(task, tables.nodes.get(homes[0].node_id)) else homes
 
 
+def searched_homes(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> list[BindHome]:
+    """Return the task's bind homes if other nodes are asked for their paths, else [].
+
+    That is for a task that cannot run on them, and for one of several replicas, which spread over shared storage.
+    """
+    if left := left_homes(task, volumes, tables):
+        return left
+    service = tables.services.get(task.service_id)
+    if service is None or volumes or task.node_id or tables.tasks.get(task.id) is None or len(tables.nodes) < 2:
+        return []
+    is_alone = any(is_only_writer(service.spec, mount) for mount in _data_mounts(task, tables))
+    return [] if is_alone or has_one_replica(service.spec) else homes_of(task, tables)
+
+
 def _keeps(task: Task, node: Node | None) -> bool:
     if (
         node is None
@@ -168,20 +214,22 @@ def candidates(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> li
     ]
 
 
-def bindings(task: Task, volumes: Iterable[Binding], tables: ReadTables) -> Iterator[Binding]:
+def bindings(task: Task, volumes: Sequence[Binding], tables: ReadTables) -> Iterator[Binding]:
     """Yield the allowed nodes for each bind source that has a home."""
-    if not (left := left_homes(task, volumes, tables)):
+    if not (searched := searched_homes(task, volumes, tables)):
         yield from (Binding(home.path, (home.node_id,), (home.hostname,)) for home in homes_of(task, tables))
     elif not task.node_id and tables.tasks.get(task.id) is not None:
         # Other nodes are searched only for a stored task without a node. A dry run's task is not stored, so its sources
         # are assumed to be shared storage.
-        found = task.bind_search.node_ids
-        obstacle = (
-            "no other available node shares it" if task.HasField("bind_search") else "other nodes are being checked"
-        )
+        found, is_searched = task.bind_search.node_ids, task.HasField("bind_search")
+        obstacle = "no other available node shares it" if is_searched else "other nodes are being checked"
         if found:
             obstacle = "the other nodes that have it cannot take the task"
-        yield from (Binding(home.path, (home.node_id, *found), (home.hostname,), obstacle=obstacle) for home in left)
+        # Replicas wait for the answers, or else all of them would start on the home.
+        waits = not is_searched and not left_homes(task, volumes, tables)
+        for home in searched:
+            node_ids = () if waits else (home.node_id, *(id for id in found if id != home.node_id))
+            yield Binding(home.path, node_ids, (home.hostname,), obstacle=obstacle, is_unchecked=waits)
 
 
 def probe(task: Task, tables: ReadTables) -> Task:
@@ -197,18 +245,13 @@ def probe(task: Task, tables: ReadTables) -> Task:
     return checked
 
 
-def may_leave(spec: ServiceSpec) -> bool:
-    """Whether the user lets the service use whatever another node has at its paths."""
-    return spec.lost_after.HasField("duration") or names_a_node(spec.task.placement.constraints)
-
-
-def left_behind(task: Task, node: Node, shared: Collection[str], tables: ReadTables) -> list[str]:
-    """Return the sources whose data the task would lack on the node. `shared` is the node's answer to `probe`."""
+def left_behind(task: Task, node: Node, shared: Collection[str], tables: ReadTables) -> list[BindHome]:
+    """Return the homes whose data the task would lack on the node. `shared` is the node's answer to `probe`."""
     service = tables.services.get(task.service_id)
     if service is None or may_leave(service.spec):
         return []
     homes = (home for home in homes_of(task, tables) if not _is_on(home, node, tables))
-    return [home.path for home in homes if home.path not in shared]
+    return [home for home in homes if home.path not in shared]
 
 
 def _is_on(home: BindHome, node: Node, tables: ReadTables) -> bool:

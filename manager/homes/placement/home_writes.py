@@ -9,32 +9,29 @@ from collections.abc import Iterable
 
 from flota.manager.homes.placement import maintenance
 from flota.manager.homes.placement.homes import (
-    bindings,
-    followed_volumes,
-    home_for,
     is_irreplaceable,
     is_missing,
     kept_from_global,
     last_run,
-    loss_rule,
     own_home,
+    volume_claims,
 )
+from flota.manager.homes.placement.task_data import missing_on
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.nodes.node_names import node_name
 from flota.specs.volumes.copies import is_copied
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
-from flota.v1.types_pb2 import OnLoss
 
 
 def claim(tx: Transaction, task: Task, node: Node) -> bool:
     """Make `node` the home of the task's volumes. Return False, and write nothing, if the task may not run there."""
-    if any(node.id not in binding.node_ids or binding.held for binding in bindings(task, tx)):
+    if missing_on(node, task, tx):
         return False
     if maintenance.why_waits(task, tx):
         return False
-    for service, name, _, writers in list(followed_volumes(task, tx)):
-        home = home_for(name, service, tx)
+    for volume in list(volume_claims(task, tx)):
+        service, name, home, writers = volume.service, volume.name, volume.home, volume.writers
         if service.spec.annotations.name in writers:
             if home is not None and not _binds_elsewhere(home, service, node, tx):
                 write(tx, home, node, writers)
@@ -51,14 +48,14 @@ def claim(tx: Transaction, task: Task, node: Node) -> bool:
 def expect_volumes(task: Task, node: Node, tables: ReadTables) -> None:
     """Record in the task which volumes must already exist, because the node may lose a disk before the task starts."""
     names = list(kept_from_global(task, tables))
-    for service, name, mount, writers in followed_volumes(task, tables):
-        home, rule = home_for(name, service, tables), loss_rule(name, mount, service, writers, tables)
-        if home is None or not (is_copied(mount) or is_irreplaceable(home, rule, tables)):
+    for volume in volume_claims(task, tables):
+        name, home = volume.name, volume.home
+        if home is None or not (is_copied(volume.mount) or is_irreplaceable(home, volume.on_loss, tables)):
             continue
         has_arrived = home.node_id == node.id and home.move.phase == VolumeMove.PHASE_ARRIVED
         if lineages.reported(node, name) is not None or has_arrived:
             names.append(name)
-            if home.HasField("lineage") and home.node_id == node.id and rule != OnLoss.ON_LOSS_EMPTY:
+            if home.HasField("lineage") and home.node_id == node.id and not volume.is_cache:
                 task.expected_volumes[name].CopyFrom(lineages.expected(home))
     task.existing_volumes[:] = names
 

@@ -31,7 +31,7 @@ class Stage(Enum):
     WRITE = auto()
     # The transaction, after all writes of a request or of a stack's trial. A deploy passes it again with its run.
     RESULT = auto()
-    # The dry run with which Docker's deploy precedes a request, so that a rule can ask the nodes.
+    # The dry run that precedes a request, so that a rule can ask the nodes.
     DRY_RUN = auto()
 
 
@@ -59,6 +59,7 @@ RULES = (
     Rule(PLAN,    storage.pruned_files,                    DEPLOY),
     Rule(PLAN,    storage.lost_writers,                    DEPLOY | DOCKER),
     Rule(PLAN,    storage.left_data,                       DEPLOY),
+    Rule(PLAN,    storage.possible_failovers,              DEPLOY),
     Rule(PLAN,    storage.warn_of_left_data,                                             OF_STACK | OF_GIT),
     Rule(PLAN,    storage.undone_files,                                                  OF_GIT),
 
@@ -96,6 +97,7 @@ RULES = (
     Rule(RESULT,  services.quota,                          DEPLOY),
 
     Rule(DRY_RUN, storage.external_volumes,                         DOCKER),
+    Rule(DRY_RUN, storage.possible_failovers,  USER_EDIT          | DOCKER),
 )
 # fmt: on
 

@@ -2,7 +2,9 @@
 
 import asyncio
 
+from flota.manager.access.permissions import is_admin
 from flota.manager.homes.placement import shared_volumes
+from flota.manager.homes.preflight import failovers
 from flota.manager.homes.preflight.external_volumes import judge as judge_external_volumes
 from flota.manager.operations.admission.image_volumes import (
     FilesAtRisk,
@@ -22,6 +24,7 @@ from flota.manager.operations.admission.volumes import check_volume_options
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.findings import Finding, Severity
 from flota.specs.messages.error_reasons import Reason
+from flota.specs.volumes.claims import claims_of
 from flota.stacks.orphaned_data import OrphanedData, orphaned_data
 from flota.stacks.records import CONVERGED
 from flota.v1.objects_pb2 import Service
@@ -113,6 +116,20 @@ async def undone_files(proposal: Proposal) -> None:
             await asyncio.sleep(0)
     except FilesAtRisk as error:
         raise ShownInPlan(str(error)) from None
+
+
+@whole
+async def possible_failovers(proposal: Proposal) -> None:
+    """Refuse a service that could never fail over to the copy of its volume."""
+    tx, op = proposal.tx, proposal.op
+    # Only an admin may learn about the nodes' paths, or add a bind mount.
+    check = op.check_task if is_admin(op.caller_in(tx)) else None
+    changed = [change.after.spec for change in proposal.changes if change.after is not None]
+    for before, after in proposal.changes:
+        if after is not None and claims_of(after).volumes:
+            if why := await failovers.refusal(before.spec if before else None, after.spec, changed, tx, check):
+                raise ServiceRefused.of(after, why)
+            await asyncio.sleep(0)
 
 
 @each_written

@@ -6,7 +6,8 @@ from itertools import chain
 from flota.manager.eligibility.demand import followed_volumes, host_ports
 from flota.manager.eligibility.eligibility import why_excluded
 from flota.manager.homes.placement import image_volumes
-from flota.manager.homes.placement.homes import binding_homes, bindings
+from flota.manager.homes.placement.homes import binding_homes
+from flota.manager.homes.placement.task_data import missing_on
 from flota.manager.orchestrator.model.tasks import is_active, must_leave
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away
 from flota.manager.reports.availability import awaits_reboot
@@ -119,8 +120,7 @@ def _can_move(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
         return False
     # A task with files in its image's VOLUME runs on while its successor waits, except before a reboot.
     runs_on = must_leave(node) or bool(task.evicted)
-    ties = (binding for binding in bindings(task, tables) if not (binding.is_image_volume and runs_on))
-    if any(other.id not in binding.node_ids for binding in ties):
+    if any(not (binding.is_image_volume and runs_on) for binding in missing_on(other, task, tables)):
         return False
     bound = followed_volumes(task)
     here, there = ({volume.name for volume in host.description.volumes} for host in (node, other))

@@ -2,9 +2,11 @@
 
 import math
 
-from flota.manager.homes.placement import bind_homes, homes
+from flota.manager.eligibility.eligibility import next_task
+from flota.manager.homes.placement import bind_homes, homes, image_volumes
 from flota.manager.homes.placement.lost_volumes import Cause
 from flota.manager.homes.preflight import forecast
+from flota.manager.homes.preflight.failovers import followed_volume
 from flota.manager.homes.states import lineages
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away, lost_after
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
@@ -16,6 +18,8 @@ from flota.specs.rollout.lifecycle import is_down, runs_or_will_run
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
+from flota.specs.volumes import failover
+from flota.specs.volumes.failover import may_leave
 from flota.specs.volumes.image_volumes import ending_volumes
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
 from flota.v1.types_pb2 import ContainerStatus, NodeAvailability, NodeState, TaskState
@@ -96,12 +100,22 @@ BIND_SOURCE_MISSING = Code(
     "bind-source-missing",
     "copies",
     WARNING,
-    meaning="The only writer of a bind mount, or of a volume whose `device` is a path, waits for the node that has its "
+    meaning="A writer of a bind mount, or of a volume whose `device` is a path, waits for the node that has its "
     "files. That node is unreachable, or the task cannot run there and no other node has the path on a network file "
     "system. flota neither moves such a directory nor creates it again.",
     remedy="Make that node available again. Otherwise, copy the files to the same path on another node, and name that "
     "node in a constraint; drain the former node if it is unreachable. If the files are shared or disposable, give the "
     "service its own `--lost-after`. The task then starts on any node that has the path.",
+)
+FAILOVER_BLOCKED = Code(
+    "failover-blocked",
+    "copies",
+    WARNING,
+    meaning="A service mounts a volume with `on-loss=copy`, and also writes to a local bind mount, to a volume whose "
+    "`device` is a path, or to a `VOLUME` of its image. A failover would leave those files behind, so no copy is "
+    "promoted: all services of the volume wait for a lost node.",
+    remedy="Keep those files in a volume with the same copies, or the bind source on a network file system. If the "
+    "service can do without them, give it its own `--lost-after`. A bind source must exist on the node with the copy.",
 )
 # The other causes have their own rules, or resolve within seconds.
 _CODES = {Cause.LOST: LOST, Cause.ONLY_BACKUP: ONLY_BACKUP_LEFT, Cause.SEARCH_FAILED: BACKUP_UNKNOWN}
@@ -149,7 +163,7 @@ def _ways_out(view: View, service: Service, task: Task, home: BindHome) -> Diagn
     fix = Diagnostic(f"let it run on {home.hostname} again")
     if node is not None and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         fix += ": " + offer(f"flota node update --availability active {shell_words(home.hostname)}")
-    if bind_homes.may_leave(service.spec) and not task.node_id:
+    if may_leave(service.spec) and not task.node_id:
         fix += "; or copy the files to the same path on a node that may run it; see: "
         return fix + offer(f"flota service explain {shell_words(name)}")
     fix += f"; or drain {home.hostname}, " if task.node_id else "; or "
@@ -158,6 +172,24 @@ def _ways_out(view: View, service: Service, task: Task, home: BindHome) -> Diagn
         f"flota service update --constraint-add node.hostname==NODE {shell_words(name)}; "
         f"or, if they are shared or disposable: flota service update --lost-after 15s {shell_words(name)}"
     )
+
+
+@each_service
+def blocked_failovers(view: View, service: Service) -> Findings:
+    store, name = view.store, service.spec.annotations.name
+    if not (volume := followed_volume(service.spec, store)):
+        return
+    task, claims = next_task(service), failover.host_claims(service.spec)
+    left = [binding.what for binding in image_volumes.bindings(task, store)]
+    for claim in claims:
+        home = bind_homes.stored_home(name, expand(claim.source, task, None), store)
+        if claim.is_volume or (home is not None and home.is_local):
+            left.append(failover.in_words(claim))
+    if left:
+        text = f"service {name} cannot fail over to the copy of volume {volume}: {left[0]} stays on its node"
+        command = offer(f"flota service update --lost-after 15s {shell_words(name)}")
+        fix = "keep those files in a volume with the same copies; or, if the service can do without them: " + command
+        yield FAILOVER_BLOCKED.problem(service, text, fix)
 
 
 @each_service

@@ -20,6 +20,7 @@ from flota.manager.volumes.copies import last_writes, later_states, plan, promot
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.sync_cycles import Rounds
 from flota.manager.volumes.handover.groups import group_of
+from flota.manager.volumes.handover.needs import unmet_need
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.messages.diagnostics import Diagnostic, Wording, diagnostic_of, mention
 from flota.specs.volumes.copies import lease_of
@@ -203,13 +204,22 @@ class Copies(KeyedController[_Key]):
         try:
             if await self._resume(group) or not self._is_failover_due(group):
                 return
+            unfit = await self.unfit_holders(group.homes)
             await self.promote(
-                lambda: promotion.choose_unattended(group, self._store, self._clock.now(), current_at), True
+                lambda: promotion.choose_unattended(group, self._store, self._clock.now(), current_at, unfit), True
             )
         except FlotaError as error:
             if group.key in self._lost_since:
                 self._refusals[group.key] = diagnostic_of(error)
             raise
+
+    async def unfit_holders(self, homes: Sequence[VolumeHome]) -> promotion.Unfit:
+        """Ask the nodes with copies whether the tasks that follow the volumes would find all their data there."""
+        store, tasks = self._store, promotion.followers(homes, self._store)
+        holders = (store.nodes.get(copy.node_id) for copy in plan.common_copies(homes))
+        nodes = [node for node in holders if node is not None and plan.is_ready(node)]
+        needs = await asyncio.gather(*(unmet_need(tasks, node, homes, store, self._nodes.check_task) for node in nodes))
+        return {node.id: why for node, why in zip(nodes, needs, strict=True) if why}
 
     async def _resume(self, group: plan.Group) -> bool:
         """Go on from a home that went back in time, if no copy is later. Raises FlotaError, StoreError."""

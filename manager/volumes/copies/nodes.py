@@ -9,12 +9,13 @@ from flota.base.background import cancel
 from flota.base.deadlines import MAX_DELAY
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.volumes.handover.free_space import transfer_shortage
+from flota.manager.volumes.handover.needs import check_task
 from flota.manager.volumes.handover.receive_requests import receive_request
 from flota.manager.volumes.handover.transfers import Pass, error_of, next_answer, only, transfer
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.volumes.volume_moves import MOVE_SERIALS, newest_state
-from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
+from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import WriteFailure
 from flota.v1.volume_rounds_pb2 import (
     DiscardDuplicateRequest,
@@ -27,6 +28,7 @@ from flota.v1.volume_rounds_pb2 import (
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,
+    CheckTaskResponse,
     MeasureVolumesRequest,
     MeasureVolumesResponse,
     PassProgress,
@@ -73,6 +75,10 @@ class CopyNodes(Protocol):
 
     async def states(self, node_id: str, names: Sequence[str]) -> MeasureVolumesResponse:
         """Like `measure`, but cheap, and without sizes."""
+        ...
+
+    async def check_task(self, node: Node, task: Task) -> CheckTaskResponse:
+        """Raises FailedPrecondition if the node lacks a path or a device that the task needs."""
         ...
 
     def transfer(self, target_id: str, request: ReceiveVolumeRequest) -> AbstractAsyncContextManager[Pass]:
@@ -145,6 +151,10 @@ class CalledNodes:
                 return await self._calls.ask(node_id, f"{_TRANSFERS}MeasureVolumes", request, MeasureVolumesResponse)
         except TimeoutError:
             raise Unavailable(f"node {node_id} has not read its volumes within {MAX_DELAY:g} s") from None
+
+    async def check_task(self, node: Node, task: Task) -> CheckTaskResponse:
+        """See CopyNodes."""
+        return await check_task(self._calls, node, task)
 
     def transfer(self, target_id: str, request: ReceiveVolumeRequest) -> AbstractAsyncContextManager[Pass]:
         """See CopyNodes."""

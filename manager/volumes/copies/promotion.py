@@ -5,7 +5,7 @@ tasks that were left on the former home. No task starts with the volume in betwe
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
@@ -21,7 +21,7 @@ from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.leases import rules as leases
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.messages.command_lines import shell_words
-from flota.specs.messages.diagnostics import Wording, mention, offer
+from flota.specs.messages.diagnostics import Wording, mention, offer, setting
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_terminal, task_name
 from flota.specs.volumes.copies import every, lease_of
@@ -34,6 +34,9 @@ from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
 _PERIODS, _LEAST_AGE = 10, 600.0
 # Seconds for which a home that has shut down cleanly may take to return.
 _REBOOT_TIMEOUT = 900.0
+# Why a task would lack data on a node with a copy, by the node's id. See `Copies.unfit_holders`.
+type Unfit = Mapping[str, str]
+_ALL_FIT: Unfit = frozendict()
 
 
 @dataclass(frozen=True)
@@ -125,23 +128,23 @@ def explain_intact_home(home: VolumeHome) -> str:
     return f"{text}: `flota volume move` changes it and loses no write"
 
 
-def choose(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str = "") -> Promotion:
+def choose(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str = "", unfit: Unfit = _ALL_FIT) -> Promotion:
     """Plan the promotion of the copy on `node_id`, or by default of the newest copy. Raises FailedPrecondition."""
     name, former = homes[0].name, homes[0].hostname
     if any(home.node_id != homes[0].node_id for home in homes) or not is_lost(homes, tables):
         raise FailedPrecondition(explain_intact_home(homes[0]))
     if _must_stop_writers(homes, tables):
-        return Promotion(tuple(homes), _copy(homes, tables, node_id), (), awaits_stop=True)
+        return Promotion(tuple(homes), _copy(homes, tables, node_id, unfit), (), awaits_stop=True)
     writers = _writers(homes, tables)
     for task in writers:
         if task.holds_lease:
             raise FailedPrecondition(f"{task_name(task)} still has its lease on {former}: try again when it has ended")
         if plan.is_ready(tables.nodes.get(task.node_id)):
             raise FailedPrecondition(f"{task_name(task)} still uses volume {name} on {former}: stop its service first")
-    return Promotion(tuple(homes), _copy(homes, tables, node_id), writers, is_named=bool(node_id))
+    return Promotion(tuple(homes), _copy(homes, tables, node_id, unfit), writers, is_named=bool(node_id))
 
 
-def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> VolumeCopy:
+def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str, unfit: Unfit) -> VolumeCopy:
     name, unusable = homes[0].name, {homes[0].node_id, *map(plan.move_target, homes)}
     copies = [copy for copy in plan.common_copies(homes) if copy.node_id not in unusable]
     if not copies:
@@ -156,7 +159,20 @@ def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> Volu
     if not usable:
         others = f"; --node chooses among {where}" if len(copies) > len(newest) else ""
         raise FailedPrecondition(f"{newest[0].hostname}, which has the copy of volume {name}, does not answer{others}")
-    return max(usable, key=lambda copy: (not why_no_start(homes[0], copy, tables), not _is_gone(homes, copy, tables)))
+    if not (fit := [copy for copy in usable if copy.node_id not in unfit]):
+        raise FailedPrecondition(
+            f"a task could not start on {usable[0].hostname}, which has the copy: {unfit[usable[0].node_id]}; "
+            f"wait for {homes[0].hostname}, or go on without that data: for a path or a VOLUME, give the service "
+            + setting("--lost-after 15s", "x-flota.lost_after: 15s")
+            + ", and for a volume, on-loss=empty"
+        )
+    return max(fit, key=lambda copy: (not why_no_start(homes[0], copy, tables), not _is_gone(homes, copy, tables)))
+
+
+def followers(homes: Sequence[VolumeHome], tables: ReadTables) -> list[Task]:
+    """Return the next task of each slot that must follow the volumes to their copy."""
+    future = group_of(homes[0], tables).future
+    return [task for task in future if any(mounting(home.name, [task]) for home in homes)]
 
 
 def _is_gone(homes: Sequence[VolumeHome], copy: VolumeCopy, tables: ReadTables) -> bool:
@@ -231,13 +247,15 @@ def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:
     return any(not task.node_id and task.desired_state <= TaskState.TASK_STATE_COMPLETE for task in tasks)
 
 
-def choose_unattended(group: plan.Group, tables: ReadTables, now: float, current_at: float = 0.0) -> Promotion:
+def choose_unattended(
+    group: plan.Group, tables: ReadTables, now: float, current_at: float = 0.0, unfit: Unfit = _ALL_FIT
+) -> Promotion:
     """Like `choose`, but only if every writer is known to have stopped and the copy is recent.
 
     `current_at` is a time at which the copies were not behind, or 0. It bounds the age of a copy that was timestamped
     by another clock. Raises FailedPrecondition.
     """
-    promotion = choose([current(home, tables) for home in group.homes], tables)
+    promotion = choose([current(home, tables) for home in group.homes], tables, unfit=unfit)
     name, copy = group.homes[0].name, promotion.copy
     advice = mention("volume promote", name) + " goes on from the copy"
     if promotion.writers:

@@ -46,7 +46,7 @@ class VolumeCopies(VolumeCopiesServicer):
         """Raises NotFound, FailedPrecondition, Unavailable."""
 
         def choose() -> promotion.Promotion:
-            return promotion.choose(self._together(request.name), self._store, request.node_id)
+            return promotion.choose(self._together(request.name), self._store, request.node_id, unfit)
 
         await self._store.catch_up()
         is_forgotten = not self._store.volume_homes.by("name", request.name)
@@ -56,9 +56,11 @@ class VolumeCopies(VolumeCopiesServicer):
             else await self._behind(request)
         )
         planned = lost or await self._give_up_damaged(request) or await self._correct_copies(request)
-        if request.dry_run:
-            chosen = promotion.choose(planned, self._store, request.node_id)
-        else:
+        unfit = await self._unfit_holders(planned)
+        if request.dry_run or unfit:
+            # This refuses before anything is stored.
+            chosen = promotion.choose(planned, self._store, request.node_id, unfit)
+        if not request.dry_run:
             if lost:
                 await self._store.update(lambda tx: (_create_homes if is_forgotten else _abandon_homes)(tx, lost))
             chosen = await self._copies.promote(choose, False)
@@ -70,6 +72,10 @@ class VolumeCopies(VolumeCopiesServicer):
             writer_may_run=bool(chosen.writers),
         )
 
+    async def _unfit_holders(self, homes: list[VolumeHome]) -> promotion.Unfit:
+        """A removed node does not return, so a user may promote a copy first and then restore the other data."""
+        return {} if self._store.nodes.get(homes[0].node_id) is None else await self._copies.unfit_holders(homes)
+
     async def _give_up_damaged(self, request: PromoteVolumeRequest) -> list[VolumeHome]:
         """Return the homes as lost if one has an unreadable file. Store them too, unless the request is a dry run."""
         homes = list(self._together(request.name))
@@ -80,7 +86,7 @@ class VolumeCopies(VolumeCopiesServicer):
             return []
         actual = await self._copies.with_actual_copies(list(map(_given_up, homes)))
         # The home still serves, so it is given up only for a copy that can replace it.
-        copy = promotion.choose(actual, self._store, request.node_id).copy
+        copy = promotion.choose(actual, self._store, request.node_id, await self._unfit_holders(actual)).copy
         if why := promotion.explain_vanished_copies(actual, self._store):
             raise FailedPrecondition(why)
         if why := promotion.why_no_start(actual[0], copy, self._store):

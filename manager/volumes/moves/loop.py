@@ -7,7 +7,7 @@ from random import Random, SystemRandom
 from typing import Literal, NamedTuple
 
 from flota.manager.clocks.clock import Clock
-from flota.manager.homes.placement import bind_homes, homes
+from flota.manager.homes.placement import homes
 from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.loops.watch_loop import RETRY_DELAY
 from flota.manager.orchestrator.model.tasks import is_news_for_tasks
@@ -16,6 +16,7 @@ from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes.copies.kept_states import with_kept_states
 from flota.manager.volumes.handover.free_space import transfer_shortage
 from flota.manager.volumes.handover.groups import Group, group_of, groups_on
+from flota.manager.volumes.handover.needs import unmet_need
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
 from flota.manager.volumes.moves.nodes import TransferNodes
@@ -37,7 +38,6 @@ _MAX_ASKED, _MAX_NAMED = 5, 3
 # A node with volumes waiting to move is checked every _RECHECK_INTERVAL seconds. Measuring volumes times out after
 # _MEASURE_LIMIT seconds.
 _RECHECK_INTERVAL, _MEASURE_LIMIT = 5.0, 600.0
-_CHECK_TIMEOUT = 30.0
 
 
 class Refused(FailedPrecondition):
@@ -93,7 +93,8 @@ class Moves(KeyedController[_Key]):
         fitting: list[str] = []
         nodes = [only] if only is not None else targets.in_order(group, snapshot, self._store, self._clock.now())
         for node in nodes:
-            if why := targets.misfit(group, node, snapshot, self._store) or await self._unmet_need(group, node):
+            why = targets.misfit(group, node, snapshot, self._store)
+            if why := why or await unmet_need(group.future, node, group.homes, self._store, self._nodes.check_task):
                 reasons.append(f"{targets.name_of(node.id, self._store)}: {why}")
             elif len(fitting := [*fitting, node.id]) == _MAX_ASKED:
                 break
@@ -118,20 +119,6 @@ class Moves(KeyedController[_Key]):
                 return VolumeMove(id=new_id(self._rng), target_id=node_id, size_bytes=size, bytes_per_second=rate)
             reasons.append(f"{targets.name_of(node_id, self._store)}: {why}")
         raise Refused("; ".join(reasons[:_MAX_NAMED]), fitting[0])
-
-    async def _unmet_need(self, group: Group, node: Node) -> str:
-        """The first path or device that a task needs and the node lacks; empty if the node has them all."""
-        for task in group.future:
-            if not (targets.needs_host_paths(task) or bind_homes.may_have_homes(task, self._store)):
-                continue
-            try:
-                async with asyncio.timeout(_CHECK_TIMEOUT):
-                    answer = await self._nodes.check_task(node, bind_homes.probe(task, self._store))
-            except (FlotaError, TimeoutError) as error:
-                return f"{targets.slot_name(task)}: {str(error) or 'the node does not answer'}"
-            if paths := bind_homes.left_behind(task, node, answer.shared_sources, self._store):
-                return f"{targets.slot_name(task)}: the bind source {paths[0]} is not on a network file system there"
-        return ""
 
     async def _measure(self, node_id: str, group: Group) -> tuple[MeasureVolumesResponse, str]:
         try:

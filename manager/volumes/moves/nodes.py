@@ -5,15 +5,14 @@ from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from flota.manager.nodecalls.calls import NodeCalls
+from flota.manager.volumes.handover.needs import check_task
 from flota.manager.volumes.handover.transfers import Pass, transfer
 from flota.specs.rules.images import same_registry
 from flota.specs.services import task_images
-from flota.specs.services.task_templates import expand
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,
-    CheckTaskRequest,
     CheckTaskResponse,
     FetchImageRequest,
     FetchImageResponse,
@@ -69,15 +68,7 @@ class CalledTransferNodes:
         return await self._calls.ask(node_id, f"{_SERVICE}MeasureVolumes", request, MeasureVolumesResponse)
 
     async def check_task(self, node: Node, task: Task) -> CheckTaskResponse:
-        request = CheckTaskRequest(mounts=task.spec.container.mounts, devices=task.spec.container.devices)
-        for mount in request.mounts:
-            mount.source = expand(mount.source, task, node)
-            options = mount.volume_driver.options
-            if "device" in options:
-                options["device"] = expand(options["device"], task, node)
-        if task.node_id == node.id:
-            request.task_id = task.id
-        return await self._calls.ask(node.id, f"{_SERVICE}CheckTask", request, CheckTaskResponse)
+        return await check_task(self._calls, node, task)
 
     async def fetch_image(self, node_id: str, task: Task) -> None:
         container = task.spec.container

@@ -8,7 +8,8 @@ from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.reports.confirmations import is_confirmed
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group
-from flota.manager.volumes.moves.targets import name_of, slot_name
+from flota.manager.volumes.handover.needs import slot_name
+from flota.manager.volumes.moves.targets import name_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.rollout.monitoring import CRASH_LOOP_FAILURES, is_crash_looping, ran_since, ready_since, started_at
 from flota.specs.services.replicas import replicas_of

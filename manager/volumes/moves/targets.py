@@ -7,21 +7,17 @@ from contextlib import ExitStack
 from flota.manager.eligibility.demand import Demand
 from flota.manager.eligibility.filters import FILTERS, READY, SELECTION, first_refusal, why_refused
 from flota.manager.eligibility.nodes import NodeInfo
-from flota.manager.homes.placement import image_volumes
-from flota.manager.homes.placement.homes import external_bindings
 from flota.manager.homes.states import lineages
 from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
 from flota.manager.volumes.handover.groups import Group, group_of
+from flota.manager.volumes.handover.needs import left_data, slot_name
 from flota.manager.volumes.handover.readers import is_global_reader
 from flota.specs.messages.diagnostics import Wording, mention
-from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_one_off
-from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.volume_moves import is_moving, newest_state, recorded_serial
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.types_pb2 import Mount, OnLoss
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 
@@ -31,26 +27,13 @@ def name_of(node_id: str, tables: ReadTables) -> str:
     return (node.description.hostname if node is not None else "") or node_id
 
 
-def slot_name(task: Task) -> str:
-    """Return the slot's name for messages, such as db.1."""
-    return f"{task.service_annotations.name}.{task.slot}"
-
-
 def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables) -> str:
     """Return why the node cannot run the group's tasks, or "". Tasks of other moves to the node count as load."""
     for home in group.homes:
         if any(other.node_id == node.id for other in tables.volume_homes.by("name", home.name)):
             return f"it is the home of another volume {home.name}"
-    for task in group.future:
-        for binding in image_volumes.bindings(task, tables):
-            return f"{slot_name(task)} also needs {binding.what}, which does not move: mount a named volume there"
-        for binding in external_bindings(task, tables):
-            if binding.node_ids and node.id not in binding.node_ids:
-                where = " or ".join(binding.hostnames)
-                return f"{slot_name(task)} also needs volume {binding.volume}, whose device is a path on {where}"
-        if name := _left_behind(task, group, node, tables):
-            source = name_of(group.node_id, tables)
-            return f"{slot_name(task)} also needs volume {name}, which is on {source} and does not move: create it here"
+    if why := left_data(group.future, node, group.homes, tables):
+        return why
     info = snapshot.nodes.nodes.get(node.id)
     if info is None:
         return "it was removed"
@@ -102,32 +85,6 @@ def _starts_on_arrival(task: Task) -> bool:
     """
     ends_first = bool(task.node_id) and (task.HasField("job_iteration") or is_one_off(task))
     return bool(task.id) and not ends_first
-
-
-def _left_behind(task: Task, group: Group, target: Node, tables: ReadTables) -> str:
-    """Return a volume that the task needs but that would not move with it, or "".
-
-    Such a volume exists on the source without a home, and would be created empty on the target.
-    """
-    for mount in claims_of(task).volumes.mounts:
-        name = expand(mount.source, task, None)
-        if name in group.names or mount.volume_driver.options or mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY:
-            continue
-        holders = {node.id: node for node in tables.nodes.by("volume", name)}
-        if group.node_id not in holders or target.id in holders:
-            continue
-        has_options = any(one.options for one in holders[group.node_id].description.volumes if one.name == name)
-        # A plain volume that several tasks write to is expected to start empty on each node.
-        if mount.read_only or mount.volume_node_affinity or has_options:
-            return name
-    return ""
-
-
-def needs_host_paths(task: Task) -> bool:
-    """Whether the task uses paths or devices of its node, which only the node can check."""
-    container = task.spec.container
-    paths = (one.type == Mount.TYPE_BIND or "device" in one.volume_driver.options for one in container.mounts)
-    return bool(container.devices) or any(paths)
 
 
 def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables, now: float) -> list[Node]:

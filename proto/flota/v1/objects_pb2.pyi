@@ -3820,7 +3820,7 @@ Global___VolumeSwap: _TypeAlias = VolumeSwap  # noqa: Y015
 
 @_typing.final
 class BindHome(_message.Message):
-    """BindHome is the node on which the only writer of a bind mount ran last. It outlives the service."""
+    """BindHome is the node on which the only writer of a bind mount, or all replicas, ran last. It outlives the service."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3830,6 +3830,7 @@ class BindHome(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
+    IS_LOCAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service: _builtins.str
     """The service's name."""
@@ -3838,6 +3839,8 @@ class BindHome(_message.Message):
     node_id: _builtins.str
     hostname: _builtins.str
     """The node's hostname, kept in case the node is removed."""
+    is_local: _builtins.bool
+    """The node has said that the path is on no network file system. It is asked only if a failover depends on that."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     def __init__(
@@ -3849,10 +3852,11 @@ class BindHome(_message.Message):
         path: _builtins.str = ...,
         node_id: _builtins.str = ...,
         hostname: _builtins.str = ...,
+        is_local: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "id", b"id", "meta", b"meta", "node_id", b"node_id", "path", b"path", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hostname", b"hostname", "id", b"id", "is_local", b"is_local", "meta", b"meta", "node_id", b"node_id", "path", b"path", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

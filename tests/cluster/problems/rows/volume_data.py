@@ -176,6 +176,17 @@ def created_directory_on_an_excluded_node(scene):
     scene.run_fix(problem)
 
 
+@row("failover-blocked", "services", "dumper", "cannot fail over to the copy of volume journal")
+def local_bind_mount_beside_a_copied_volume(scene):
+    (dumps := scene.folder / "dumps").mkdir()
+    mount = "source=journal,target=/data"
+    scene.service("journal", "--mount", mount)
+    scene.service("dumper", "--mount", f"{mount},readonly", "--mount", f"type=bind,source={dumps},target=/dumps")
+    # Only the changed service is judged, so this is not refused.
+    scene.flota("service", "update", "--mount-add", f"{mount},copies=2,on-loss=copy", "journal")
+    scene.run_fix((yield))
+
+
 @row("volume-write-failed", "services", "m1", "volume thin on m1 may have lost data", first="check the disk")
 def full_thin_pool(scene):
     m1 = scene.nodes["m1"]

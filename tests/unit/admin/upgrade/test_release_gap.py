@@ -15,6 +15,7 @@ from flota.specs.features import OLDEST_LEVEL
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 from flota.v1.upgrades_pb2 import NodeRelease
+from tests.unit.manager.volumes.objects import service
 
 
 @pytest.fixture(autouse=True)
@@ -122,3 +123,13 @@ def test_setup_does_not_replace_a_running_daemon_that_is_too_old(
     monkeypatch.setattr(installation, "run", lambda command: daemon if "version" in command else (0, ""))
     done = flota("setup")
     assert (done.status, not placed, "cannot run beside this node's 0.10.0" in done.err) == (is_refused,) * 3
+
+
+def test_the_check_names_the_services_that_block_a_failover(swarm, flota):
+    set_up(swarm, "0.11.0", "0.11.0")
+    copied = "data,copies=2,on-loss=copy"
+    disposable = service("cache", f"other-{copied}", "/srv", spec__lost_after__duration=15)
+    for one in (service("db", copied, "/srv"), service("web", "data,ro", "/etc/localtime"), disposable):
+        swarm.run(swarm.cluster.put(one))
+    [warning] = flota("upgrade", "--check").err.splitlines()
+    assert "volume data does not fail over to its copy, because service db also needs bind source /srv" in warning

@@ -24,6 +24,7 @@ from flota.stacks.translation.names import IMAGE
 from flota.v1 import control_pb2 as api
 from flota.v1 import stack_pb2 as stacks
 from flota.v1.audit_pb2 import ListAuditRequest
+from flota.v1.volume_transfers_pb2 import CheckTaskResponse
 from tests.unit.manager.control.users import act_as, copy, spec
 
 OWN = f"volume_labels {{ key: '{STACK}' value: 'shop' }}"
@@ -227,6 +228,20 @@ async def test_only_a_rollback_may_split_a_volume(callers, caller):
     asking = getattr(callers, caller)(of_shop("other", FAULTS["split"][0]))
     [result] = await asyncio.gather(asking, return_exceptions=True)
     assert result is None if "rollback" in caller else FAULTS["split"][1] in str(result)
+
+
+@pytest.mark.parametrize("caller", ["edit", "dry_run", "docker", "deploy", "commit"])
+@pytest.mark.parametrize("shared", [[], ["/srv"]])
+async def test_the_nodes_are_asked_whether_a_new_service_could_fail_over(callers, caller, shared):
+    async def check(node, task):
+        return CheckTaskResponse(shared_sources=shared)
+
+    act_as(callers.swarm, "")
+    callers.swarm.operations.check_task = check
+    copied = volume("shop_data", f"{OWN} volume_copies: 2 volume_on_loss: ON_LOSS_COPY")
+    asking = getattr(callers, caller)(of_shop("shop_new", copied, FAULTS["rights"][0]))
+    [result] = await asyncio.gather(asking, return_exceptions=True)
+    assert result is None if shared else "could never fail over" in str(result)
 
 
 async def recorded_refusals(swarm, monkeypatch):

@@ -301,6 +301,8 @@ TESTED_ELSEWHERE = {
     "build-stalled": f"{_NODES}::test_a_long_build_that_prints_now_and_then_is_not_stalled",
     "certificate-expires": _CERTIFICATES,
     "certificate-invalid": _CERTIFICATES,
+    "failover-blocked": "unit/manager/volumes/copies/test_whole_failovers.py::"
+    "test_status_names_a_deployed_service_that_cannot_fail_over",
     "file-not-applied": "simulation/orchestration/test_unapplied_files.py::test_an_applied_file_is_no_problem",
     "check-failed": "unit/manager/problems/test_healthy_situations.py::test_only_the_fault_raises_an_alarm",
     "clock-skew": f"{_CONDITIONS}::test_a_slow_heartbeat_does_not_count_as_clock_skew",

@@ -52,6 +52,7 @@ from tests.unit.manager.volumes.objects import (
 WRITER, READER = service("db", "/srv"), service("db", "/srv,ro")
 CREATOR = service("db", "/srv,bind-create-src", spec__annotations__labels={STACK: "shop"})
 PER_SLOT, WITH_VOLUME = service("db", "/srv/{{.Task.Slot}}", replicas=2), service("db", "/srv", "data")
+REPLICAS = service("db", "/srv", replicas=2)
 writer, ran = partial(task, of=WRITER), partial(ended, of=WRITER)
 ON_A = BindHome(id=bind_homes._id_of("db", "/srv"), service="db", path="/srv", node_id="a", hostname="a")
 OF_STACK = changed(ON_A, id="other", service="shop_web", node_id="c")
@@ -89,7 +90,12 @@ def having(node_ids, slow="", other_engine="", local=""):
     release_command=("b", RELEASE),
     later_release_command=("a", ON_A, RELEASE),
     release_command_and_volume=("", WITH_VOLUME, RELEASE),
-    several_writers=("", changed(CREATOR, spec__replicated__replicas=2), ON_A, OF_STACK),
+    several_writers=("", changed(CREATOR, spec__replicated__replicas=2), OF_STACK),
+    began_as_one=("a", REPLICAS, ON_A),
+    spread=("", REPLICAS, ON_A, writer("a"), writer("b", slot=2)),
+    spread_and_stopped=("", REPLICAS, ON_A, ran("b", slot=2)),
+    one_per_node=("", changed(REPLICAS, spec__task__placement__max_replicas=1), ON_A),
+    disposable_files=("", changed(REPLICAS, spec__lost_after__duration=15), ON_A),
     own_slot=("a", PER_SLOT, ended("a", of=PER_SLOT), ended("b", of=PER_SLOT, slot=2)),
     created_by_stack=("c", CREATOR, OF_STACK),
     own_before_stack=("a", CREATOR, ON_A, OF_STACK),
@@ -159,6 +165,9 @@ A_DRAINED = node("a", **DRAINED)
     never_lost=(["a"], "bc", changed(WRITER, spec__lost_after__never=True), A_DRAINED),
     joined_again=(["ab"], "bc", WRITER, NO_NODE_A, node("b", description__hostname="a")),
     recovered=(["ac"], "bc", WRITER, NO_NODE_A, cluster(recovery__nodes=[{"id": "a", "replacement_id": "c"}])),
+    replicas=(["a"], "bc", REPLICAS),
+    drained_replicas=(["a"], "bc", REPLICAS, A_DRAINED),
+    replicas_on_a_share=(["abc"], "", REPLICAS),
     device=(["a"], "bc", service("db", DEVICE), A_DRAINED),
     shared_device=(["abc"], "", service("db", DEVICE), A_DRAINED),
     device_of_a_cache=([], "bc", service("db", f"{DEVICE},on-loss=empty"), A_DRAINED),
@@ -225,6 +234,9 @@ async def test_a_new_task_waits_for_the_search_which_is_repeated():
     task_starts=("b", writer("b")),
     task_moves=("b", writer("b"), ON_A),
     scaled_down=("b", WRITER, service("db", "/srv", replicas=2), writer("b")),
+    replicas_on_one_node=("b", writer("b", slot=2, id="second"), REPLICAS, writer("b")),
+    replicas_on_two_nodes=("", writer("c", slot=2), REPLICAS, writer("b")),
+    first_of_several=("", writer("b"), REPLICAS, writer("", slot=2)),
     oldest_unused_home_is_dropped=("bc", writer("b"), changed(OF_STACK, id="oldest", node_id="a"), OF_STACK),
 )
 @on_virtual_time

@@ -269,6 +269,31 @@ async def test_a_bind_source_gets_no_new_writer_while_another_service_stops(tmp_
     worker.journal.close()
 
 
+@pytest.mark.parametrize(
+    ("former_source", "ran_beside", "waits"),
+    [("/srv/media", True, False), ("/srv/media", False, True), ("/srv/other", True, True)],
+)
+@virtual
+async def test_a_writer_does_not_wait_for_a_service_beside_which_it_wrote(tmp_path, former_source, ran_beside, waits):
+    former, slow, new = named("former"), named("slow"), named("new")
+    slow.service_id = "queue"
+    slow.spec.container.stop_grace_period.seconds = 600
+    for one, source in ((former, former_source), (slow, "/srv/media"), (new, "/srv/media")):
+        one.spec.container.mounts.add(type=Mount.TYPE_BIND, source=source, target="/data")
+    worker = Worker(tmp_path, node := Node(obeys={}))
+    worker.tasks.apply(update(former, *([slow] if ran_beside else [])), complete=True)
+    await asyncio.sleep(1)
+    node.end("former", 0)
+    await asyncio.sleep(1)
+    worker.tasks.apply(update(former, slow), complete=True)
+    await asyncio.sleep(1)
+    slow.desired_state = TaskState.TASK_STATE_SHUTDOWN
+    worker.tasks.apply(update(former, slow, new), complete=True)
+    await asyncio.sleep(1)
+    assert (worker.reports["slow"], worker.reports["new"] != "RUNNING") == ("RUNNING", waits)
+    worker.journal.close()
+
+
 @pytest.mark.parametrize(("hook_seconds", "runs_again"), [(0, False), (20, True)])
 @virtual
 async def test_a_restarted_worker_repeats_only_an_unfinished_post_start_whatever_its_message(

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from flota.manager.volumes.handover.needs import needs_host_paths
 from flota.manager.volumes.moves.nodes import CalledTransferNodes
-from flota.manager.volumes.moves.targets import needs_host_paths
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import Node, Task

@@ -217,7 +217,7 @@ LOCAL = service("db", "data", "/local")
     overwrites_copy=("", {"b": COPY_ON_B}),
     keeps_copy=("too little room", {"b": COPY_ON_B}, home(copies=[copy_on("b")])),
     clones_copy=("", {"b": COPY_ON_B | {"has_reflinks": True}}, home(copies=[copy_on("b")])),
-    local_directory=("/local is not on a network file system", {}, LOCAL, task(of=LOCAL), node("b", "conf")),
+    local_directory=("/local, which is not on a network file system", {}, LOCAL, task(of=LOCAL), node("b", "conf")),
     device_on_both=(
         "",
         {},
