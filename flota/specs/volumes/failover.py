@@ -50,6 +50,5 @@ def in_words(claim: Claim) -> str:
 
 def ways_out() -> Diagnostic:
     """What a user can change so that the failover takes place."""
-    return "keep those files in a volume with the same copies; or, if the service can do without them, set " + setting(
-        "--lost-after 15s", "x-flota.lost_after: 15s"
-    )
+    text = "keep those files in a volume with the same copies; or, if the service can do without them, "
+    return text + "set x-flota.lost_after: 15s" + setting(" (--lost-after 15s)")

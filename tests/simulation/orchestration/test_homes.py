@@ -103,7 +103,7 @@ def test_a_volume_has_one_writer_and_one_directory_under_random_faults(seed: int
 
 BUGS = {
     "ForgetsHomes": (homes, "volume_bindings", lambda *_: ()),
-    "TakesAnyCopy": (homes, "_places", lambda name, _, __, tables: homes._hostnames(tables.nodes.by("volume", name))),
+    "TakesAnyCopy": (homes, "_places", lambda claim, tables: homes._hostnames(tables.nodes.by("volume", claim.name))),
     "ReplacesASilentWriter": (replacing, "_awaited_volume", lambda *_: ""),
     "StartsFirst": (update_plan, "starts_first", lambda spec, config: True),
 }

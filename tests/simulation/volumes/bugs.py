@@ -36,9 +36,9 @@ def _record_its_end(tx, at, **others):
     return _record(tx, at=at + 3, **others)
 
 
-def _the_oldest_copy(some, tables, node_id):
+def _the_oldest_copy(some, tables, node_id, unfit):
     copies = plan.common_copies(some)
-    return _copy(some, tables, node_id or (copies[-1].node_id if copies else ""))
+    return _copy(some, tables, node_id or (copies[-1].node_id if copies else ""), unfit)
 
 
 def _passes_with(**other):
@@ -74,8 +74,8 @@ BUGS = {
     "NewLeaderDoesNotWait": (1, "two writers", [(rules.Grants, "overdue", _withdraw_what_it_has_not_granted)]),
     "GrantsBesideAHolder": (11, "two writers", [(rules, "is_free_for", lambda task, _: rules.leased_volumes(task))]),
     "PromotesBesideAWriter": (2, "two writers", [
-        (promotion, "choose", lambda some, tables, node_id="": promotion.Promotion(
-            tuple(some), promotion._copy(some, tables, node_id), promotion._writers(some, tables))),
+        (promotion, "choose", lambda some, tables, node_id="", unfit=(): promotion.Promotion(
+            tuple(some), promotion._copy(some, tables, node_id, unfit), promotion._writers(some, tables))),
     ]),
     "StatesTooYoungAnAge": (1, "older state", [(plan, "record", _record_its_end)]),
     "PromotesAnOlderCopy": (8, "older copy", [(promotion, "_copy", _the_oldest_copy)]),

@@ -141,3 +141,13 @@ async def test_status_names_a_deployed_service_that_cannot_fail_over(expected, g
     async with running(BindTracker(store, CLOCK, check)):
         problems = await found(store, NOW, "failover-blocked")
     assert says("".join(problem.text for problem in problems), expected)
+
+
+@on_virtual_time
+async def test_status_names_a_reader_once_another_service_makes_the_volume_fail_over():
+    store = store_with(READER, task(of=READER))
+    async with running(BindTracker(store, CLOCK, LOCAL)):
+        assert not await found(store, NOW, "failover-blocked")
+        await put(store, PLAIN)
+        await asyncio.sleep(1)
+        assert len(await found(store, NOW, "failover-blocked")) == 1
