@@ -184,7 +184,10 @@ def local_bind_mount_beside_a_copied_volume(scene):
     scene.service("dumper", "--mount", f"{mount},readonly", "--mount", f"type=bind,source={dumps},target=/dumps")
     # Only the changed service is judged, so this is not refused.
     scene.flota("service", "update", "--mount-add", f"{mount},copies=2,on-loss=copy", "journal")
-    scene.run_fix((yield))
+    problem = yield
+    scene.run_fix(problem)
+    # Its copies would use CPU time until the last row ends.
+    scene.flota("service", "rm", "journal")
 
 
 @row("volume-write-failed", "services", "m1", "volume thin on m1 may have lost data", first="check the disk")
