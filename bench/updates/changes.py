@@ -24,6 +24,7 @@ from bench.workload import until
 from flota.lab import Lab
 from flota.v1.control_pb2 import ListServicesRequest
 from flota.v1.control_pb2_grpc import ControlStub
+from tests.cluster.shared_folders import unbound_source
 
 PATHS = ("route", "port", "address", "nginx")
 # Name → program, replicas, published port.
@@ -122,7 +123,7 @@ def _deploy(lab: Lab, folder: Path) -> None:
     def create(name: str, role: str, *arguments: str) -> None:
         manager.flota("service", "create", "-d", "--name", name, f"--constraint=node.role=={role}", *common, *arguments)
 
-    executed = f"--mount=type=bind,source={folder}/executed,target=/executed"
+    executed = f"--mount=type=bind,source={unbound_source(folder / 'executed')},target=/executed"
     targets = []
     for name, (program, replicas, port) in SERVICES.items():
         flags = f"--replicas={replicas}", f"--publish={port}:80", f"--route={name}.test"

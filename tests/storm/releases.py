@@ -21,6 +21,7 @@ import grpc
 from flota.specs.services.replicas import replicas_of
 from flota.specs.task_states import CANARY_SLOTS
 from flota.v1.types_pb2 import UpdateStatus
+from tests.cluster.shared_folders import unbound_source
 
 REQUESTS_A_SECOND = 5
 MIN_REPLICAS, MAX_REPLICAS = 1, 3
@@ -74,7 +75,13 @@ class Released:
 
 def begin(storm):
     (storm.folder / "release.sh").write_text(_RELEASE)
-    create = ("service", "create", "--detach", "--mount", f"type=bind,source={storm.folder},target=/storm")
+    create = (
+        "service",
+        "create",
+        "--detach",
+        "--mount",
+        f"type=bind,source={unbound_source(storm.folder)},target=/storm",
+    )
     storm.flota(
         *(*create, "--name", "gated", "--replicas", "2", "--route", "gated.test", "--restart-delay", "1s"),
         *("--env", "VERSION=good0", "--env", "SLOT={{.Task.Slot}}", "--update-monitor", "2s"),
