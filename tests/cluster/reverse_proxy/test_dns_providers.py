@@ -11,10 +11,10 @@ from flota.manager.certificates.certificate_info import read
 from flota.manager.controllers.acme import client_process
 from flota.specs.routing.reverse_proxy import CERTIFICATE, DNS, ISSUER, PURPOSE
 from tests.certificates import certificate_for
+from tests.cluster.reverse_proxy.acme_leader import DAY, Leader
 from tests.cluster.reverse_proxy.bind import KEY, bind
 from tests.cluster.reverse_proxy.cloudflare import cloudflare
 from tests.cluster.reverse_proxy.pebble import pebble
-from tests.cluster.reverse_proxy.test_acme import DAY, Leader
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.needs("bind", "pebble")]

@@ -23,8 +23,8 @@ from flota.stacks.plan import Change, DeployPlan, Step
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.stack_pb2 import ApplyStackRequest, GetStackRequest
 from flota.v1.users_pb2 import Owner
+from tests.unit.cli.stack_calls import call, image, names, request
 from tests.unit.cli.stacks import deploy, write
-from tests.unit.cli.test_stack_leader import call, image, names, request
 
 SNAPSHOT = Path(__file__).parents[2] / "released/0.11.0/large-stack.snapshot"
 

@@ -10,20 +10,17 @@ import pytest
 from flota.client.logs import LineSink
 from flota.client.session import connect
 from flota.client.stacks import logs as stack_logs
-from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import lock, loop, runner
-from flota.rpc.auth.callers import set_caller
 from flota.rpc.errors import InvalidArgument, OutOfSequence, PermissionDenied, Unavailable, Undecided
 from flota.stacks.translation.names import NAMESPACE
-from flota.stacks.translation.stack import translate
 from flota.v1.control_pb2 import RemoveConfigRequest, UpdateServiceRequest
 from flota.v1.logs_pb2 import LogOptions
-from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest, StackRun
-from flota.v1.users_pb2 import Owner, UserRole
+from flota.v1.stack_pb2 import PlanStackRequest, StackRun
+from flota.v1.users_pb2 import UserRole
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
+from tests.unit.cli.stack_calls import call, image, names, request
 from tests.unit.manager.control.signatures import ONE, Registry, require
-from tests.unit.stacks.helpers import project
 from tests.unit.worker.images.signing import SigningKey
 
 WEB = "services: {{web: {{image: 'web:{0}', secrets: [key]}}}}\nsecrets: {{key: {{content: v{0}}}}}"
@@ -40,26 +37,6 @@ def deploy(flota: Flota, tmp_path: Path):
         return done.lines
 
     return run
-
-
-def names(daemon: Daemon, kind: str) -> list[str]:
-    return sorted(each.spec.annotations.name for each in getattr(daemon.cluster.store, kind))
-
-
-def image(daemon: Daemon) -> str:
-    return daemon.cluster.service("shop_web").spec.task.container.image
-
-
-def request(text: str) -> ApplyStackRequest:
-    return ApplyStackRequest(name="shop", input=DeployInput(spec=translate(project(text), "shop").to_message()))
-
-
-def call(daemon: Daemon, method: str, message, user: str = ""):
-    async def run():
-        set_caller(caller_of(Owner(user=user, serial="1")))
-        return await getattr(daemon.control, method)(message, None)
-
-    return daemon.run(run())
 
 
 def until_run(daemon: Daemon, id: str, condition) -> StackRun:

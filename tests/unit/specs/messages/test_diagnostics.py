@@ -23,8 +23,8 @@ from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.execution.processes import Completed
 from tests.unit.manager.access.team import VIEWER
 from tests.unit.worker.node import Life, Node, task, virtual
+from tests.unit.worker.tasks.checked_tasks import health, task_with
 from tests.unit.worker.tasks.support import VOLUME
-from tests.unit.worker.tasks.test_controller import health, task_with
 
 CANARY = "canary-4711"
 START = "flota service start web"

@@ -34,7 +34,7 @@ from flota.v1.following_pb2 import FollowStatus
 from flota.v1.objects_pb2 import Service
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.stack_pb2 import StackChange, StackRevision, StackRun
-from tests.unit.specs.rollout.test_port_hints import waiting
+from tests.unit.specs.rollout.waiting_tasks import waiting
 
 CANARY = "canary-4711"
 ADVICE = "correct " + WAIT_FOR_PORTS + ", or deploy with " + flag("--prune")

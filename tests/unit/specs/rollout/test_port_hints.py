@@ -4,19 +4,8 @@ import pytest
 
 from flota.specs.networks.listening_ports import UDP
 from flota.specs.rollout.port_hints import port_hint
-from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import PortConfig, TaskState
-
-
-def waiting(awaited, listening=(), *, error="", protocol=PortConfig.PROTOCOL_TCP, **fields):
-    task = Task(service_annotations={"name": "web"}, awaited_ports=awaited, **fields)
-    task.desired_state = TaskState.TASK_STATE_RUNNING
-    task.endpoint.spec.ports.add(published_port=8080, target_port=80, protocol=protocol)
-    task.status.state, task.status.error = TaskState.TASK_STATE_STARTING, error
-    task.status.causes[:] = [task.status.CAUSE_WRONG_ADDRESS] if "loopback" in error else []
-    task.status.container.awaits_ports = True
-    task.status.container.listening_ports[:] = listening
-    return task
+from flota.v1.types_pb2 import PortConfig
+from tests.unit.specs.rollout.waiting_tasks import waiting
 
 
 def bound_to_loopback(port):

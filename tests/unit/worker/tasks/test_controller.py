@@ -22,16 +22,10 @@ from flota.worker.tasks import state_machine
 from flota.worker.tasks.deferred_cleanup import LONGEST
 from flota.worker.tasks.teardown import CLEAN_UP_TIMEOUT, KILL_TIMEOUT, STUCK
 from tests.unit.worker.node import READY, REMOVE, SHUTDOWN, Life, Node, found, task, virtual
+from tests.unit.worker.tasks.checked_tasks import health, task_with
 
 ALL = ["ACCEPTED", "PREPARING", "READY", "STARTING", "RUNNING"]
 PREPARED = ["find", "attach", "create"]
-
-
-def health(**values: Any) -> HealthConfig:
-    config = HealthConfig(test=["CMD", "check"], retries=values.pop("retries", 0))
-    for name, value in values.items():
-        getattr(config, name).FromNanoseconds(int(value * 1e9))
-    return config
 
 
 @virtual
@@ -581,12 +575,6 @@ async def test_a_task_can_be_stopped_before_it_is_healthy() -> None:
     await asyncio.sleep(1)
     one.want(SHUTDOWN)
     assert (await one.until("SHUTDOWN"))[0] == 1.1
-
-
-def task_with(check: HealthConfig) -> Any:
-    made = task()
-    made.spec.container.healthcheck.CopyFrom(check)
-    return made
 
 
 # Tasks recovered after a worker restart.
