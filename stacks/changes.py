@@ -58,7 +58,7 @@ def deploy_changes(
     write_list(revision, "warnings", [finding.whole for finding in storable(stack.warnings)])
     revision.lists_warnings = True
     revision.unapplied.update(stack.unapplied)
-    revision.lists_unapplied = stack.lists_unapplied
+    revision.lists_unapplied, revision.lists_keys = stack.lists_unapplied, stack.lists_keys
     if stack.source is not None and stack.source.ByteSize() <= MAX_SOURCE_BYTES:
         revision.compose.CopyFrom(stack.source)
     changes.append(StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision)))

@@ -7,7 +7,7 @@ rule runs.
 import re
 from collections.abc import Callable, Iterable, Iterator
 
-from flota.specs.findings import Finding
+from flota.specs.findings import Finding, Severity
 from flota.specs.images.image_references import ImageReference
 from flota.specs.limits import MAX_SPEC_BYTES, spec_too_large
 from flota.specs.services.secret_variables import secrets_in
@@ -19,6 +19,8 @@ from flota.stacks.translation.names import scoped
 
 type Rule = Callable[[Map], Iterator[tuple[SourceLocation, str]]]
 
+# These rules cannot tell a mistake without the image or the nodes, so their findings are notes.
+_ADVICE = ("health", "local-path")
 # Paths that exist on every machine.
 _ON_EVERY_NODE = ("/proc", "/sys", "/dev", "/run", "/var/run", "/var/log", "/etc")
 # Constraints that only one node can meet.
@@ -30,9 +32,15 @@ _URL_PASSWORD = re.compile(r"://[^\s/:@]*:(?!\{\{)[^\s/@]+@")
 _SWITCHES = ("yes", "no", "true", "false", "on", "off", "1", "0")
 
 
+def is_mistake(finding: Finding) -> bool:
+    """Whether the user ought to change the file."""
+    return finding.severity >= Severity.WARNING
+
+
 def line_of(finding: Finding) -> str:
     """Return a finding as `stack lint` prints it. Its code is the rule."""
     text = f"{finding.key}: {finding.text}" if finding.key else finding.text
+    text = text if is_mistake(finding) else f"note: {text}"
     return one_line(f"{finding.but(text=text)} [{finding.code}]")
 
 
@@ -58,7 +66,8 @@ def oversized(project: Project, stack: Stack) -> Iterator[Finding]:
 
 
 def _finding(rule: str, location: SourceLocation, text: str) -> Finding:
-    return Finding(text, file=location.place.file, line=location.place.line, key=key_path(location.path), code=rule)
+    severity, place = Severity.NOTE if rule in _ADVICE else Severity.WARNING, location.place
+    return Finding(text, severity, file=place.file, line=place.line, key=key_path(location.path), code=rule)
 
 
 def _services(tree: Map) -> Iterator[tuple[str, Map, SourceLocation]]:

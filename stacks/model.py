@@ -63,6 +63,9 @@ class Stack:
     behind_traefik: list[str] = field(default_factory=list)
     unapplied: dict[str, str] = field(default_factory=dict)
     lists_unapplied: bool = True
+    applied_keys: set[str] = field(default_factory=set)
+    lists_keys: bool = True
+    restarts_with: dict[str, list[str]] = field(default_factory=dict)
     # The revision that a rollback restores. Its names are those of exact versions.
     restored: StackRevision | None = None
 
@@ -104,6 +107,8 @@ class Stack:
         stack.unnamed_replicas = set(spec.unnamed_replicas)
         stack.behind_traefik = list(spec.behind_traefik)
         stack.unapplied, stack.lists_unapplied = dict(spec.unapplied), spec.lists_unapplied
+        stack.applied_keys, stack.lists_keys = set(spec.applied_keys), spec.lists_keys
+        stack.restarts_with = {service: list(others.names) for service, others in spec.restarts_with.items()}
         stack.additions = dict(spec.additions)
         stack.source = spec.compose if spec.HasField("compose") else None
         return stack
@@ -125,6 +130,9 @@ class Stack:
             behind_traefik=self.behind_traefik,
             unapplied=self.unapplied,
             lists_unapplied=self.lists_unapplied,
+            applied_keys=sorted(self.applied_keys),
+            lists_keys=self.lists_keys,
+            restarts_with={name: StackSpec.Services(names=others) for name, others in self.restarts_with.items()},
             additions=self.additions,
             compose=self.source,
         )

@@ -8,7 +8,7 @@ so the displayed plan is exactly what changes.py executes.
 import copy
 import hashlib
 import json
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
 
@@ -44,6 +44,7 @@ from flota.stacks.one_shots import as_job, may_be_converted, run_once
 from flota.stacks.pruning import deployed, entry
 from flota.stacks.records import used_versions
 from flota.stacks.translation.existing_objects import adapted, network_differences
+from flota.stacks.translation.names import RESTARTS
 from flota.stacks.translation.to_compose import (
     network_tree,
     service_tree,
@@ -217,8 +218,9 @@ def plan(
     left = [_left(kind, name, prune, stack_state) for kind, name in leftovers if is_removable(kind, name)]
     pruned = [step.name for step in left if (step.kind, step.action) == ("service", "remove")]
     services = _ServicePlanner(stack, stack_state, since, resolve_image, leaves_jobs, last_deploys, pruned)
-    for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
-        steps.append(services.step(with_versions(service, files.versions["secret"], files.versions["config"])))
+    steps += services.steps(
+        [with_versions(one, files.versions["secret"], files.versions["config"]) for one in stack.services]
+    )
     steps += left
     objects = tuple(sorted(own.union(files.declared)))
     return DeployPlan(stack.name, tuple(steps), objects, files.used(), sharing=files.declared)
@@ -368,12 +370,29 @@ class _ServicePlanner:
             if (vacated := successors.vacated_ports(live.spec, spec)).endpoint.ports:
                 yield successors.Former(live.id, vacated, self._last_deploys.unnamed(live, set()))
 
-    def step(self, spec: ServiceSpec) -> Step:
+    def steps(self, specs: Sequence[ServiceSpec]) -> list[Step]:
+        """Return the steps by name. In `specs`, each service follows its dependencies."""
+        by_name = sorted(specs, key=lambda spec: spec.annotations.name)
+        steps = {spec.annotations.name: self._step(spec) for spec in by_name}
+        for spec in specs:
+            step, dependencies = steps[name := spec.annotations.name], self._stack.restarts_with.get(name, ())
+            updated = [other for other in dependencies if other in steps and steps[other].restarts]
+            if updated and step.action in ("same", "change") and not step.restarts and not asks_for_runs(spec):
+                step = self._step(spec, restarts=True)
+                note = f"it restarts with {', '.join(updated)}"
+                steps[name] = replace(step, note="; ".join(filter(None, (step.note, note))))
+        return list(steps.values())
+
+    def _step(self, spec: ServiceSpec, *, restarts: bool = False) -> Step:
         name = spec.annotations.name
         existing = self._state.services.get(name)
         is_one_shot = name in self._one_shots
         is_job = is_one_shot if existing is None else has_job_mode(existing.spec)
         declared = self._declared(spec, existing, is_job)
+        if restarts:
+            labels = declared.task.container.labels
+            count = labels.get(RESTARTS, "")
+            labels[RESTARTS] = str(int(count) + 1 if count.isdecimal() and len(count) < 10 else 1)
         if self._since is None:
             step = self._write(declared, declared, None)
             spec = declared

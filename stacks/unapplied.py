@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.networks.network_options import is_encrypted
+from flota.stacks import late_keys
+from flota.stacks.late_keys import UNSUPPORTED, WITHHELD
 from flota.stacks.model import Stack, StackState
 from flota.stacks.records import unpack
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
@@ -24,6 +26,7 @@ VARIABLE, RUNTIME, SECCOMP, NETWORK, VOLUME = "variable", "runtime", "seccomp", 
 ENCRYPTION, ACCESS = "encryption", "access"
 # "label SERVICE NAME" is about a value that the files keep secret, and a label would not.
 LABEL = "label"
+# late_keys.py has two more kinds.
 REMEDIES = {
     VARIABLE: "set each variable, or write ${NAME:-} to allow an empty value ($$ is a dollar)",
     RUNTIME: "remove runtime: to run the service without that isolation",
@@ -35,6 +38,8 @@ REMEDIES = {
     ACCESS: "write `ro` or `rw` as the mount's option",
     LABEL: "put users into a secret (usersFile), and a header into a route's request-header or a file of middlewares; "
     "give a value that is no secret with `flota stack follow --env`",
+    UNSUPPORTED: "remove or correct each of these keys",
+    WITHHELD: "deploy once without the key, and then add it again",
 }
 
 _COMMENT = re.compile(r"(?:^|\s)#.*")
@@ -75,6 +80,8 @@ class LastRevisions:
         """`past` has the newest revision first. Slow."""
         self.revisions: list[StackRevision] = []
         self.keys: set[str] = set()
+        self._earlier: list[late_keys.EarlierRevision] = []
+        self._subjects: set[str] = set()
         wanted = set(services)
         for stored in past:
             if self.revisions and not wanted:
@@ -84,6 +91,9 @@ class LastRevisions:
             if not self.revisions or wanted & names:
                 self.revisions.append(revision)
                 self.keys.update(_keys_of(revision, stored))
+                self._subjects |= names
+                if not revision.lists_keys:
+                    self._earlier.append(late_keys.EarlierRevision(revision, _COMMENT.sub("", stored.compose.text)))
             wanted -= names
 
     @classmethod
@@ -92,8 +102,15 @@ class LastRevisions:
         return cls(past, state.services.keys() & {spec.annotations.name for spec in stack.services})
 
     def had(self, key: str) -> bool:
+        if kind_of(key) in (UNSUPPORTED, WITHHELD):
+            return key in self.keys or any(revision.had(*late_keys.parts_of(key)) for revision in self._earlier)
         # An earlier release's warning names the service, but not its runtime.
         return key in self.keys or (kind_of(key) == RUNTIME and " ".join(key.split()[:2]) in self.keys)
+
+    def docker_may_have_had(self, key: str, state: StackState) -> bool:
+        """Whether an entry of late_keys.py may be old, because `docker stack deploy` has created its service."""
+        name, file_key = late_keys.parts_of(key)
+        return name in state.services and name not in self._subjects and late_keys.is_ignored_by_swarm(file_key)
 
 
 def judge(stack: Stack, state: StackState, last: LastRevisions) -> Verdict:
@@ -112,6 +129,11 @@ def judge(stack: Stack, state: StackState, last: LastRevisions) -> Verdict:
     passing = set(filter(last.had, entries))
     if not (last.revisions and all(revision.lists_unapplied for revision in last.revisions)):
         passing.update(entries.keys() & _unrecorded(state))
+    passing.update(key for key in entries if kind_of(key) == UNSUPPORTED and last.docker_may_have_had(key, state))
+    for key in stack.applied_keys.union(key for key in entries if kind_of(key) == WITHHELD):
+        if (last.had(key) or last.docker_may_have_had(key, state)) and late_keys.runs_without(key, state):
+            entries[key] = "service {} still runs without its {}".format(*late_keys.parts_of(key))
+            passing.add(key)
     for service in stack.services:
         key = f"{SECCOMP} {(name := service.annotations.name)}"
         if name in state.services:

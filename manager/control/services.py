@@ -165,7 +165,9 @@ class Services(ControlBase):
         service, of_service = store.services.by_name(request.service), ""
         if service is not None and may_change(current_caller(), stack_of(service.spec.annotations)):
             of_service = stored_login(request.reference, service.spec)
-        return await self._operations.resolve_image(request.reference, request.registry_auth, of_service)
+        return await self._operations.resolve_image(
+            request.reference, request.registry_auth, of_service, held_only=request.held_only
+        )
 
     async def RemoveService(self, request: RemoveServiceRequest, context: Any) -> RemoveServiceResponse:
         """Remove a service. The orchestrators then stop and delete its tasks."""

@@ -11,7 +11,7 @@ from collections import ChainMap
 from collections.abc import Mapping
 from typing import Any, cast
 
-from flota.stacks.compose.confidential import Confidential, derived
+from flota.stacks.compose.confidential import Confidential, derived, unset_in, with_unset
 from flota.stacks.compose.interpolation import BadTemplate, Variables
 from flota.stacks.compose.limits import LINES, TEXT, limited, spend
 from flota.stacks.compose.tree import Place
@@ -153,9 +153,10 @@ class _Reader:
             self._at = start
             raw = self._unquoted(self._skip_line(), Place(self._file, line))
         try:
-            self._put(key, self._variables.expand(raw, Place(self._file, line), key, is_private=True))
+            expanded = self._variables.expand(raw, Place(self._file, line), key, is_private=True)
         except BadTemplate as error:
             raise ComposeError(str(error), self._file, line, key) from None
+        self._put(key, with_unset(expanded, self._variables.last_unset))
 
     def _unquoted(self, text: str, place: Place) -> str:
         value, comment, rest = text.partition(" #")
@@ -169,7 +170,7 @@ class _Reader:
     def _put(self, key: str, value: str | None) -> None:
         self._values[key] = None
         if value is not None:
-            self._values[key] = self._assigned[key] = derived(value, self._text)
+            self._values[key] = self._assigned[key] = with_unset(derived(value, self._text), unset_in(value))
 
     def _quoted(self, quote: str, line: int) -> str:
         """A quoted value; after it only a comment may follow."""

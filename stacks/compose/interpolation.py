@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 from flota.specs.findings import Finding
 from flota.specs.services.hooks import HOOKS
-from flota.stacks.compose.confidential import Confidential, derived
+from flota.stacks.compose.confidential import Confidential, derived, unset_in
 from flota.stacks.compose.limits import SIGNS, TEXT, spend
-from flota.stacks.compose.tree import Items, Map, Place, SourceLocation, key_path
+from flota.stacks.compose.tree import Gap, Items, Map, Place, SourceLocation, key_path
 from flota.stacks.compose.value_warnings import note
 
 # Begins a value that stands for an unknown one. Whether that is set is unknown too, so ${NAME:+text} passes it on.
@@ -85,12 +85,17 @@ class Variables:
         self._missing: list[str] = []
         # A name, or "in the value of KEY" for a CutValue → its first use while undefined.
         self.unset: dict[str, Place] = {}
+        # The same for the text that was expanded last, including those in the values of its variables.
+        self.last_unset: dict[str, Place] = {}
+        # The values of a Compose file that have any.
+        self.gaps: list[Gap] = []
 
     def expand(self, text: str, place: Place | None = None, key: str = "", *, is_private: bool = False) -> str:
         """`text`, the value of `key`, with all variables substituted. Raises BadTemplate.
 
         `is_private` marks a value that may well be a password.
         """
+        self.last_unset = {}
         if "$" not in text:
             return text
         self._place = place = place or Place("")
@@ -103,15 +108,21 @@ class Variables:
             raise
         # The key counts, too, because a warning may keep it.
         spend(TEXT, len(expanded) + len(key), place)
-        if not self._missing:
-            return expanded
-        shown = set() if self.is_confidential else _deliberate(text, key, is_private=is_private)
-        for name in self._missing:
-            if name in shown or not key:
-                self.unset.setdefault(name, place)
-        if key and (hidden := frozenset(self._missing) - shown):
-            self.unset.setdefault(f"in the value of {key}", CutValue(place.file, place.line, hidden))
+        if self._missing:
+            shown = set() if self.is_confidential else _deliberate(text, key, is_private=is_private)
+            own = {name: place for name in self._missing if name in shown or not key}
+            if key and (hidden := frozenset(self._missing) - shown):
+                own[f"in the value of {key}"] = CutValue(place.file, place.line, hidden)
+            self.last_unset = own | self.last_unset
+        for name, first in self.last_unset.items():
+            self.unset.setdefault(name, first)
         return expanded
+
+    def _get(self, name: str) -> str | None:
+        if inherited := unset_in(value := self.values.get(name)):
+            spend(SIGNS, len(inherited), self._place)
+            self.last_unset.update(inherited)
+        return value
 
     def _expand(self, text: str, depth: int) -> str:
         if depth > _MAX_DEPTH:
@@ -136,7 +147,7 @@ class Variables:
         return self._braced(reference[2:-1], depth) if reference[1] == "{" else self._value(reference[1:])
 
     def _value(self, name: str) -> str:
-        value = self.values.get(name)
+        value = self._get(name)
         if value is None:
             self._missing.append(name)
             return ""
@@ -155,7 +166,7 @@ class Variables:
                 f"${{{inside}}} cannot be read: after the name -, :-, ?, :?, + or :+ may follow ($$ is a dollar)"
             )
         word = rest[operator.end() :]
-        value = self.values.get(name[0])
+        value = self._get(name[0])
         is_set = bool(value) if operator[0].startswith(":") else value is not None
         match operator[0][-1]:
             case "+" if value and PLACEHOLDER in value:
@@ -227,6 +238,8 @@ def _filled(value: object, variables: Variables, location: SourceLocation) -> ob
             filled = variables.expand(value, location.place, _key_of(value, location), is_private=is_private)
         except BadTemplate as error:
             raise location.error(str(error)) from None
+        if variables.last_unset:
+            variables.gaps.append(Gap(location.path, location.place, filled, variables.last_unset))
         if isinstance(filled, Confidential) and not _stays_hidden(location.path):
             note(
                 location, "viewers can read this value of an encrypted file: only those in environment: become secrets"

@@ -27,7 +27,8 @@ from flota.stacks.compose.limits import CHARACTERS, DOCUMENTS, count_copy, limit
 from flota.stacks.compose.merging import merge
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.swarm_values import DotenvUse
-from flota.stacks.compose.tree import Items, Map, Place, SourceLocation, copy
+from flota.stacks.compose.tree import Gap, Items, Map, Place, SourceLocation, copy
+from flota.stacks.compose.unset_variables import note_gaps, reached
 from flota.stacks.compose.validation import validate
 from flota.stacks.compose.value_warnings import collecting
 from flota.stacks.errors import ComposeError
@@ -61,7 +62,7 @@ class Project:
     tree: Map
     # The variables for secrets and configs with `environment:`.
     environment: dict[str, str]
-    # Undefined variables that were used, and where.
+    # The undefined variables that reach what a deploy applies or selects, and where they are used.
     unset: dict[str, Place] = field(default_factory=dict)
     # A warning for each ignored item.
     passed_over: list[str] = field(default_factory=list)
@@ -69,6 +70,8 @@ class Project:
     disabled: dict[str, Map] = field(default_factory=dict)
     # The folder at which relative paths start.
     folder: str = "."
+    # Those of `unset` that only the builds of services with an `image` use.
+    unset_in_builds: frozenset[str] = frozenset()
 
     @property
     def name(self) -> str:
@@ -146,7 +149,23 @@ def load(
                     name_built_images(tree, stack)
         except ComposeError as error:
             raise explained(error, loader.unset) from None
-    return Project(tree, values, loader.unset, [*notes, *passed_over], disabled, folder)
+    unset, in_builds = loader.unset, frozenset[str]()
+    if with_variables and unset:
+        loose = [(gap.unset, False) for gap in loader.loose_gaps if not (name and gap.path == ("name",))]
+        unset, in_builds = _first_uses([*loose, *reached(tree, disabled, values)], unset)
+    return Project(tree, values, unset, [*notes, *passed_over], disabled, folder, in_builds)
+
+
+def _first_uses(
+    uses: Sequence[tuple[Mapping[str, Place], bool]], order: Iterable[str]
+) -> tuple[dict[str, Place], frozenset[str]]:
+    """Return `Project.unset` and `unset_in_builds` for the results of `reached`."""
+    needed: dict[str, Place] = {}
+    optional: dict[str, Place] = {}
+    for unset, is_optional in reversed(uses):
+        (optional if is_optional else needed).update(unset)
+    places = optional | needed
+    return {name: places[name] for name in order if name in places}, frozenset(optional.keys() - needed.keys())
 
 
 def explained(error: ComposeError, unset: Mapping[str, Place]) -> ComposeError:
@@ -183,24 +202,24 @@ def with_env_files(
 
 
 @limited()
-def read_filled(source: Source, environment: Mapping[str, str] | None) -> tuple[Map, dict[str, Place]]:
-    """Parse one file and substitute its variables, unless `environment` is None. Also returns the undefined variables.
+def read_filled(source: Source, environment: Mapping[str, str] | None) -> tuple[Map, list[Gap]]:
+    """Parse one file and substitute its variables, unless `environment` is None. Also returns the incomplete values.
 
     Nothing is validated yet. Raises ComposeError.
     """
     tree = read_document(source.text, source.name, source.first_line)
     if source.prepare is not None:
         source.prepare(tree)
-    unset: dict[str, Place] = {}
+    gaps: list[Gap] = []
     if environment is not None:
         own = tree.get("name")
         if isinstance(own, str) and "$" not in own:
             environment = layered(environment, {PROJECT_NAME: own})
         variables = Variables(environment, is_confidential=isinstance(source.text, Confidential))
         interpolate(tree, variables)
-        unset = variables.unset
+        gaps = variables.gaps
     drop_empty_keys(tree)
-    return tree, unset
+    return tree, gaps
 
 
 class _Loader:
@@ -215,6 +234,8 @@ class _Loader:
         self._including: list[str] = []
         # Undefined variables, and their first use.
         self.unset: dict[str, Place] = {}
+        # Their uses outside of services, networks, volumes, secrets and configs.
+        self.loose_gaps: list[Gap] = []
 
     def model(self, sources: Iterable[Source], folder: str, environment: Mapping[str, str]) -> Map:
         """The given files merged into one tree, with those that they include and extend."""
@@ -232,12 +253,13 @@ class _Loader:
     def _file(self, source: Source, folder: str, environment: Mapping[str, str]) -> Map:
         """Read one file: substitute variables, validate, convert to the canonical form."""
         source = replace(source, prepare=self._prepare or source.prepare)
-        tree, unset = read_filled(source, environment if self._with_variables else None)
-        for missing, place in unset.items():
+        tree, gaps = read_filled(source, environment if self._with_variables else None)
+        for missing, place in (use for gap in gaps for use in gap.unset.items()):
             self.unset.setdefault(missing, place)
         validate(tree)
         with keeping_variables(not self._with_variables):
             make_canonical(tree, folder)
+        self.loose_gaps += note_gaps(tree, gaps)
         if isinstance(source.text, Confidential):
             for service in tree.get("services", {}).values():
                 for owner in (service, *(hook for kind in HOOKS for hook in service.get(kind, ()))):
@@ -403,6 +425,8 @@ _NAMES = frozenset({"networks", "depends_on"})
 _OF_IMAGE = ("command", "entrypoint")
 # Keys under `deploy` for which Docker treats an empty string as the default.
 _DEFAULT_IF_EMPTY = frozenset({"mode", "endpoint_mode", "condition", "failure_action"})
+# Docker Compose also takes the words of `restart` as a restart policy's condition.
+_RESTART_CONDITIONS = {"always": "any", "unless-stopped": "any", "no": "none"}
 
 
 def drop_empty_keys(tree: Map) -> None:
@@ -422,6 +446,8 @@ def _normalize_choices(value: object) -> None:
     for key in list(value):
         if key in _DEFAULT_IF_EMPTY and value[key] == "":
             value.drop(key)
+        elif key == "condition" and isinstance(value[key], str):
+            value[key] = _RESTART_CONDITIONS.get(value[key], value[key])
         elif key == "endpoint_mode" and str(value[key]).lower() in ("vip", "dnsrr"):
             value[key] = value[key].lower()
         elif key in ("restart_policy", "update_config", "rollback_config"):

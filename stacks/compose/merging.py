@@ -12,7 +12,7 @@ from typing import Any
 
 from flota.specs.syntax.ports import ALLOW
 from flota.stacks.compose.limits import VALUES, spend
-from flota.stacks.compose.tree import Items, Map
+from flota.stacks.compose.tree import Gap, Items, Map, Place
 
 type Path = tuple[str, ...]
 type _Key = Callable[[Any], Hashable]
@@ -62,6 +62,9 @@ _KEYED: dict[str, _Key] = {
 
 def merge(base: Map, over: Map, path: Path = ()) -> Map:
     """Lay `over` over `base`, and return `base`, which takes over its values. `path` is their path in the document."""
+    if base.gaps or over.gaps:
+        spend(VALUES, len(base.gaps or ()), over.place)
+        base.gaps = [*(gap for gap in base.gaps or () if not _is_replaced(gap, base, over, path)), *(over.gaps or ())]
     for key in over.resets:
         base.drop(key)
     for key, value in over.items():
@@ -71,6 +74,38 @@ def merge(base: Map, over: Map, path: Path = ()) -> Map:
     # Keep only the later tree's !reset and !override marks, which still apply to earlier trees.
     base.resets, base.overrides = over.resets, over.overrides
     return base
+
+
+def _is_replaced(gap: Gap, base: Any, over: Any, path: Path) -> bool:
+    """Whether merging `over` removes the value of `base` that has the gap, whose path is as written."""
+    for key in gap.path:
+        if isinstance(over, Items):
+            return _is_item_replaced(gap, base, over, _pattern(path))
+        if not isinstance(over, Map):
+            return True
+        if path[2:] == ("logging",) and isinstance(base, Map) and _other_driver(base, over):
+            return True
+        # A list of KEY=VALUE has become a mapping.
+        name = key if isinstance(key, str) else gap.text.partition("=")[0]
+        if name in over.resets or name in over.overrides:
+            return True
+        if name not in over or (isinstance(key, int) and "=" not in gap.text):
+            return False
+        base, over, path = base.get(name) if isinstance(base, Map) else None, over[name], (*path, name)
+    return not isinstance(over, Map | Items) or _pattern(path) in _REPLACED
+
+
+def _is_item_replaced(gap: Gap, base: Any, over: Items, pattern: str) -> bool:
+    if pattern in _REPLACED:
+        return True
+    # Items are told apart by their lines only. A later env file does not undo the reading of an earlier one.
+    if (key := _KEYED.get(pattern)) is None or not isinstance(base, Items) or pattern.endswith("_file"):
+        return False
+    spend(VALUES, len(base) + len(over), over.place)
+    lines = [place.line for place in base.places if place.file == gap.place.file and place.line <= gap.place.line]
+    first = Place(gap.place.file, max(lines, default=0))
+    items = [item for item, place in zip(base, base.places, strict=False) if place == first]
+    return bool(items) and set(map(key, items)) <= set(map(key, over))
 
 
 def _merged(base: Any, over: Any, path: Path) -> Any:

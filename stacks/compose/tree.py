@@ -4,9 +4,9 @@
 original text, because `VERSION: 1.10` in an environment means the string.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from flota.specs.errors import BadValue
 from flota.specs.messages.diagnostics import Wording
@@ -21,10 +21,21 @@ class Place:
     line: int = 0
 
 
+class Gap(NamedTuple):
+    """A value with unset variables (unset_variables.py)."""
+
+    path: tuple[str | int, ...]
+    place: Place
+    # The value after the substitution.
+    text: str
+    # As in `Variables.unset`.
+    unset: Mapping[str, Place]
+
+
 class Map(dict[str, Any]):
     """A mapping that records the file and line of each key."""
 
-    __slots__ = ("overrides", "place", "places", "resets")
+    __slots__ = ("gaps", "overrides", "place", "places", "resets")
 
     def __init__(self, place: Place) -> None:
         super().__init__()
@@ -33,6 +44,8 @@ class Map(dict[str, Any]):
         # Keys marked !reset (which removes the earlier file's value) and !override (which replaces instead of merging).
         self.resets: set[str] = set()
         self.overrides: set[str] = set()
+        # Of a service, network, volume, secret or config: its values with unset variables.
+        self.gaps: list[Gap] | None = None
 
     def put(self, key: str, value: Any, place: Place | None = None) -> None:
         """Set a key. Without `place`, the key keeps its previous place or gets the mapping's place."""
@@ -169,6 +182,7 @@ def copy[T](value: T) -> T:
         for key, each in value.items():
             twin.put(key, copy(each), value.place_of(key))
         twin.resets, twin.overrides = set(value.resets), set(value.overrides)
+        twin.gaps = value.gaps
         return twin  # type: ignore[return-value]
     if isinstance(value, Items):
         twins = Items(value.place)

@@ -2,6 +2,7 @@
 
 import posixpath
 from collections.abc import Mapping
+from itertools import filterfalse
 from typing import Any
 
 from flota.specs.findings import Finding, Severity
@@ -10,7 +11,7 @@ from flota.specs.services.hooks import HOOKS
 from flota.specs.syntax.devices import parse_device
 from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
-from flota.specs.volumes.host_paths import bound_device
+from flota.stacks.compose.canonical.entries import is_described_device
 from flota.stacks.compose.canonical.mounts import mount_of
 from flota.stacks.compose.limits import count_templates
 from flota.stacks.compose.tree import Map, SourceLocation
@@ -44,7 +45,7 @@ class Containers:
         container.capability_drop.extend(dict.fromkeys(map(_capability, service.get("cap_drop", ()))))
         security_options(service.get("security_opt", ())).apply(container)
         _set_ulimits(container, service.get("ulimits", {}))
-        container.devices.extend(map(parse_device, service.get("devices", ())))
+        container.devices.extend(map(parse_device, filterfalse(is_described_device, service.get("devices", ()))))
         self._set_mounts(container, name, service)
         _drop_hidden_tmpfs(container, service, location)
         self._set_files(container, service)
@@ -96,10 +97,6 @@ class Containers:
         if "driver" in entry or "driver_opts" in entry:
             mount.volume_driver.name = entry.get("driver", "")
             mount.volume_driver.options.update(entry.get("driver_opts", {}))
-        if (device := bound_device(mount)) and not device.startswith(("/", "{{")):
-            text = f"unlike Docker Compose, nodes do not look for the device {device} in the project's folder"
-            remedy = "write an absolute path of the node, or remove driver_opts if there is no data yet"
-            note(here.of(entry, "driver_opts"), text, remedy=remedy)
 
     def _set_files(self, container: ContainerSpec, service: Map) -> None:
         for section in ("secrets", "configs"):

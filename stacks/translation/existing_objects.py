@@ -4,7 +4,7 @@ import copy
 
 from flota.specs.networks.network_options import ENCRYPTED_OPTION
 from flota.specs.services.task_images import variants_of
-from flota.stacks.translation.names import IMAGE
+from flota.stacks.translation.names import IMAGE, RESTARTS
 from flota.stacks.translation.to_compose import own_labels
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 
@@ -14,6 +14,8 @@ def adapted(asked: ServiceSpec, stored: ServiceSpec, resolve_image: str) -> Serv
     spec = copy.deepcopy(asked)
     # Files cannot force an update: keep the counter of `service update --force`.
     spec.task.force_update = stored.task.force_update
+    if RESTARTS in stored.task.container.labels:
+        spec.task.container.labels[RESTARTS] = stored.task.container.labels[RESTARTS]
     if asked.annotations.labels[IMAGE] == stored.task.container.image and IMAGE in stored.annotations.labels:
         # `stack export` writes the running image with its digest. Keep the stored image label, so that deploying an
         # exported file changes nothing.

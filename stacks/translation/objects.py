@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping
 
-from flota.specs.findings import Severity
 from flota.specs.networks.network_options import MTU_OPTION
 from flota.specs.rules.files import DEFAULT_GENERATED, check_file_head, check_file_spec
 from flota.specs.rules.network import check_network
@@ -74,11 +73,6 @@ def _replace_bridge(spec: NetworkSpec, entry: Map, location: SourceLocation) -> 
                 "this option needs a bridge on one machine: leave it out to get an overlay network"
             )
     spec.driver.name = "overlay"
-    note(
-        location.of(entry, "driver"),
-        "a bridge is limited to one machine, so an overlay network is created instead",
-        Severity.HINT,
-    )
 
 
 def secret_spec(

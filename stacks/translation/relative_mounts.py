@@ -18,7 +18,7 @@ from flota.base.files import path_checks
 from flota.specs.findings import DATA_FOLDER_NOT_COPIED, Finding, Severity
 from flota.specs.rules.templates import escaped
 from flota.specs.volumes.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
-from flota.stacks.compose.canonical.mounts import RelativeSource
+from flota.stacks.compose.canonical.mounts import RelativeSource, ResolvedDevice
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation, copy, map_of
 from flota.stacks.model import Stack
@@ -83,6 +83,10 @@ def translate_with_files(
 ) -> Stack:
     """Like `translate`, but with the relative bind mounts replaced. `folder` is the project's. Raises ComposeError."""
     tree = copy(project.tree)
+    for options in (volume.get("driver_opts", {}) for volume in tree.get("volumes", {}).values()):
+        if isinstance(device := options.get("device"), ResolvedDevice):
+            # The nodes do not have the folder, so the deploy refuses it.
+            options["device"] = device.written
     binds = list(_binds(tree, folder, origin))
     data, filled = _data_folders(binds, origin)
     # Folders within another data folder share its volume, so that all services see the same files.

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from flota.specs.constraints import split as split_constraint
 from flota.specs.containers.container_settings import health_test_warning
@@ -32,7 +33,7 @@ from flota.stacks.model import Stack
 from flota.stacks.translation.additions import collect_additions
 from flota.stacks.translation.builds import ambiguous_images, take_builds
 from flota.stacks.translation.containers import Containers, platform_of, set_health_test
-from flota.stacks.translation.ignored import ignored_keys
+from flota.stacks.translation.keys import decide_keys
 from flota.stacks.translation.locations import located, locations
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
 from flota.stacks.translation.objects import config_spec, network_spec, secret_spec
@@ -50,6 +51,9 @@ def translate(project: Project, name: str, *, building: bool = False, preview: b
     try:
         ambiguous = ambiguous_images(project.tree["services"])
         project, builds = take_builds(project, name, building=building, preview=preview)
+        if not building:
+            unset = {variable: at for variable, at in project.unset.items() if variable not in project.unset_in_builds}
+            project = replace(project, unset=unset)
         with collecting() as notes:
             stack = _translate(project, name)
         stack.warnings = [located(text, project.tree["services"]) for text in (*stack.warnings, *notes)]
@@ -67,7 +71,7 @@ def translate(project: Project, name: str, *, building: bool = False, preview: b
 
 def _translate(project: Project, name: str) -> Stack:
     tree = project.tree
-    stack = Stack(name, warnings=[*project.warnings, *ignored_keys(tree)])
+    stack = Stack(name, warnings=list(project.warnings))
     top = SourceLocation(tree.place, ())
     containers = Containers(name, tree, stack.warnings)
     services = tree["services"]
@@ -95,6 +99,7 @@ def _translate(project: Project, name: str) -> Stack:
             # In a deploy, the leader warns of this.
             stack.warnings.append(Finding(why, Severity.HINT, service=key))
     _add_objects(stack, project, top)
+    decide_keys(stack, tree, specs)
     add_protections(stack, project)
     collect_additions(stack, services, location)
     return stack

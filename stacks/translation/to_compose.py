@@ -20,7 +20,8 @@ from flota.specs.syntax.security_options import written
 from flota.specs.versions import ACTIVATED, OBJECT
 from flota.stacks.extension import extension_tree
 from flota.stacks.fields import EXTENSION, keys_of, merged
-from flota.stacks.translation.names import IMAGE, NAMESPACE
+from flota.stacks.late_keys import THROTTLES
+from flota.stacks.translation.names import IMAGE, NAMESPACE, RESTARTS
 from flota.stacks.translation.ordering import CONDITIONS
 from flota.v1.specs_pb2 import ContainerSpec, Hook, NetworkSpec, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import (
@@ -32,6 +33,7 @@ from flota.v1.types_pb2 import (
 
 type Tree = dict[str, Any]
 
+_OWN_LABELS = (NAMESPACE, IMAGE, OBJECT, ACTIVATED, TAKEN_OVER, RESTARTS)
 _CONDITION_WORDS = {number: word for word, number in CONDITIONS.items()}
 
 
@@ -42,7 +44,7 @@ def some(**values: Any) -> Tree:
 
 def own_labels(labels: Mapping[str, str]) -> dict[str, str]:
     """Labels set by the user."""
-    return {key: value for key, value in labels.items() if key not in (NAMESPACE, IMAGE, OBJECT, ACTIVATED, TAKEN_OVER)}
+    return {key: value for key, value in labels.items() if key not in _OWN_LABELS}
 
 
 def short_name(stack: str, name: str) -> str:
@@ -58,6 +60,8 @@ def service_tree(spec: ServiceSpec, stack: str, networks: Mapping[str, str], vol
     tail = dropwhile(lambda mount: not mount.tmpfs_options, container.mounts)
     short = [mount for mount in tail if mount.type == Mount.TYPE_TMPFS]
     others = _container(container) | some(
+        cpu_shares=spec.task.resources.cpu_shares,
+        cpuset=spec.task.resources.cpuset_cpus,
         deploy=_deploy(spec),
         logging=some(options=dict(spec.task.log_driver.options)),
         networks=_networks(spec.task, key, networks),
@@ -71,6 +75,8 @@ def service_tree(spec: ServiceSpec, stack: str, networks: Mapping[str, str], vol
     tree = merged(keys_of(SERVICE_SETTINGS, spec), others) | some(**{EXTENSION: extension_tree(spec)})
     if list(container.healthcheck.test) == ["NONE"]:
         tree["healthcheck"] = {"disable": True}
+    if container.no_entrypoint and not container.command:
+        tree["entrypoint"] = []
     platforms = spec.task.placement.platforms
     if len(platforms) == 1:
         tree["platform"] = f"{platforms[0].os}/{platforms[0].architecture}".rstrip("/")
@@ -94,6 +100,14 @@ def unsupported(spec: ServiceSpec) -> list[str]:
 
 def _container(container: ContainerSpec) -> Tree:
     return {"image": container.image} | some(
+        blkio_config=some(
+            **{
+                key: [{"path": one.device, "rate": one.rate} for one in container.throttles if one.kind == kind]
+                for key, kind in THROTTLES.items()
+            }
+        ),
+        cgroup=container.cgroup or ("private" if container.private_cgroup else ""),
+        device_cgroup_rules=list(container.device_rules),
         cap_add=list(container.capability_add),
         cap_drop=list(container.capability_drop),
         environment=dict(each.partition("=")[::2] for each in container.env if "=" in each),

@@ -155,10 +155,11 @@ class Maker:
         own = users.path if users is not None else None
         config = bundle.configuration(container, account, placed, paths.rootfs, self.machine(), found, own)
         _locate_dotted_program(config["process"], container, paths)
+        host_options.add(config, host_options.of_spec(spec))
         if container.options is not None:
             host_options.add(config, container.options)
-            if "io" in self.machine().missing_controllers:
-                config["linux"]["resources"].pop("blockIO", None)
+        if "io" in self.machine().missing_controllers:
+            config["linux"]["resources"].pop("blockIO", None)
         if given := container.task.assigned_generic:
             catalogue = self.described_devices.read()
             names = cdi.chosen(catalogue, given, of_service=bool(container.task.service_id))

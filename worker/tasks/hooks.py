@@ -42,6 +42,7 @@ def step_task(task: Task, step: Hook) -> Task:
         container.image, container.user = step.image, ""
     container.args[:] = step.command
     del container.command[:]
+    container.no_entrypoint = False
     container.user, container.dir = step.user or container.user, step.dir or container.dir
     container.env.extend(step.env)
     container.privileged |= step.privileged

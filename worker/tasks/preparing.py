@@ -81,7 +81,7 @@ async def prepare_with_steps(
     prepared.image_warning = "; ".join(filter(None, warnings))
     prepared.unmounted_volumes.extend(unmounted_volumes(container.mounts, image.config.volumes))
     prepared.node_volume_names.update(node_volume_names(task, wanted))
-    if task.HasField("one_off") and not container.command:
+    if task.HasField("one_off") and not container.command and not container.no_entrypoint:
         prepared.image_entrypoint.extend(image.config.entrypoint)
     prepared.mounted_image_ids.extend(one.id for one in (*mounted.values(), *of_steps.values()))
     parts.images.hold(task.id, image.id, *prepared.mounted_image_ids)

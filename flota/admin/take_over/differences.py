@@ -13,6 +13,8 @@ from flota.admin.take_over.fields import COMPARED, ENDPOINT, PUBLISHED, Field, F
 from flota.docker_api.translation.container import Local
 from flota.docker_api.translation.container_inspected import inspected
 from flota.docker_api.translation.host_config import port_map
+from flota.specs.containers.container_settings import nano_cpus_of
+from flota.specs.containers.host_lines import DOMAIN
 from flota.specs.defaults import with_defaults
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.services.replicas import max_replicas
@@ -123,12 +125,22 @@ def _shown(given: ServiceSpec, container: Container, config: Mapping[str, Any]) 
         "Tmpfs": [mount.target for mount in settings.mounts if mount.type == Mount.TYPE_TMPFS],
     }
     _drop_default_swap(shown["HostConfig"])
+    _respell(shown, container.inspected)
     shown["NetworkSettings"]["Networks"] = _endpoints(spec, container)
     # Only a change of `:ro` counts here. Compose also mounts secrets and configs read-only.
     old_mounts = {mount["Destination"]: mount for mount in container.inspected.get("Mounts") or ()}
     new_mounts = {mount["Destination"].rstrip("/"): mount for mount in shown["Mounts"]}
     shown["Mounts"] = [new_mounts.get(target, mount) for target, mount in old_mounts.items()]
     return shown
+
+
+def _respell(shown: Json, old: Mapping[str, Any]) -> None:
+    """Write a CPU quota and a domain name as the container has them, if the service has their equivalents."""
+    host, period = shown["HostConfig"], old["HostConfig"].get("CpuPeriod") or 0
+    if (quota := old["HostConfig"].get("CpuQuota") or 0) > 0 and nano_cpus_of(quota, period) == host["NanoCpus"]:
+        host |= {"NanoCpus": 0, "CpuQuota": quota, "CpuPeriod": period}
+    if (domain := old["Config"].get("Domainname")) and (host.get("Sysctls") or {}).get(DOMAIN) == domain:
+        shown["Config"]["Domainname"] = host["Sysctls"].pop(DOMAIN)
 
 
 def _endpoints(spec: ServiceSpec, container: Container) -> Json:

@@ -9,14 +9,15 @@ from flota.cli.groups import Command
 from flota.cli.stack.project import file_options, project_of, read_sources
 from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.screen import echo
-lazy from flota.specs.findings import Finding
+lazy from flota.specs.findings import Finding, Severity
 lazy from flota.specs.messages.diagnostics import diagnostic_of
 lazy from flota.stacks.compose.limits import OverLimit, limited
 lazy from flota.stacks.compose.loading import Source, documents_of, project_folder, read_filled, with_env_files
 lazy from flota.stacks.compose.swarm_values import compares_with_swarm
 lazy from flota.stacks.compose.validation import problems
 lazy from flota.stacks.errors import ComposeError
-lazy from flota.stacks.lint import RULES, find_all, in_order, line_of, oversized
+lazy from flota.stacks.lint import RULES, find_all, in_order, is_mistake, line_of, oversized
+lazy from flota.stacks.translation.keys import UNBUILT
 lazy from flota.stacks.translation.stack import translate
 lazy from flota.terminal.output.objects import print_data
 
@@ -42,7 +43,7 @@ def lint(
 ) -> None:
     """Check Compose files for mistakes, including some that do not prevent a deploy.
 
-    The exit status is 1 if there are any.
+    The exit status is 1 if there are any. Notes do not count.
     """
     known = (*RULES, "decimal-mode", "ignored", "error")
     for rule in ignored:
@@ -55,7 +56,7 @@ def lint(
     else:
         for each in found:
             echo(line_of(each))
-    if found:
+    if any(map(is_mistake, found)):
         raise click.exceptions.Exit(FOUND)
 
 
@@ -98,9 +99,11 @@ def _found(
 def _of_warning(warning: str, file: str) -> Finding:
     """Convert a deploy's warning to a finding of the rule "ignored". One without a line is attributed to `file`."""
     known = Finding.of(warning)
+    # Whether to build is the choice of a deploy.
+    severity = Severity.NOTE if known.code == UNBUILT else known.severity
     if known.file and known.line:
-        return Finding(str(known.but(file="")), file=known.file, line=known.line, code="ignored")
-    return Finding(str(known), file=file, code="ignored")
+        return Finding(str(known.but(file="")), severity, file=known.file, line=known.line, code="ignored")
+    return Finding(str(known), severity, file=file, code="ignored")
 
 
 def _data(finding: Finding) -> dict[str, object]:

@@ -146,6 +146,30 @@ async def pin_all(
     return [warning for warnings in results for warning in warnings if warning], sorted(unresolved)
 
 
+async def pin_held(session: Session, specs: Iterable[ServiceSpec], there: Mapping[str, Service]) -> list[str]:
+    """Pin the images of services with `pull_policy: never` to those that nodes have. Returns warnings.
+
+    Raises NotResolved if no node has an image, unless its service runs it already.
+    """
+    warnings = []
+    for spec in specs:
+        if "@" in (image := spec.task.container.image):
+            continue
+        current = _unchanged_image(spec, there)
+        try:
+            held = await _resolve(session, ResolveImageRequest(reference=image, held_only=True))
+        except grpc.aio.AioRpcError as error:
+            if current is None:
+                text = f"nothing was changed: service {spec.annotations.name} has pull_policy: never"
+                raise NotResolved(f"{text}, but {_reason(error)}; load the image, or remove the key") from None
+            _set(spec, current)
+            continue
+        pinned = f"{ImageReference.parse(image).tagged().familiar}@{held.digest}" if held.digest else image
+        found = _Pinned(pinned, tuple(held.platforms), "", held.named_at.ToNanoseconds(), held.built_for)
+        warnings.append(await _replace_or_keep(session, spec, current or _Pinned(image), found, is_ambiguous=False))
+    return list(filter(None, warnings))
+
+
 async def _has_registry_digest(session: Session, image: str) -> bool:
     """Whether an image has a digest, other than the ID of an image that a node has built or loaded."""
     if "@" not in image:

@@ -18,7 +18,7 @@ import grpc
 from flota.client import lookup
 from flota.client.errors import Missing, NotResolved, Refused
 from flota.client.findings import findings_of
-from flota.client.images.image_pins import keep_mounts_pinned, pin_all
+from flota.client.images.image_pins import keep_mounts_pinned, pin_all, pin_held
 from flota.client.images.registry_auth import credentials_for
 from flota.client.routing import route_hosts
 from flota.client.stacks import sending
@@ -35,6 +35,8 @@ from flota.stacks.model import Stack
 from flota.stacks.translation.names import IMAGE
 from flota.v1 import stack_pb2 as api
 lazy from flota.client.session import Session
+lazy from flota.stacks.late_keys import PULL_POLICY, services_with, withhold
+lazy from flota.stacks.model import StackState
 lazy from flota.stacks.plan import DeployPlan
 lazy from flota.stacks.records import stack_of
 
@@ -190,6 +192,13 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
     """
     pinned = replace(stack, services=copy.deepcopy(stack.services))
     existing = {service.spec.annotations.name: service for service in await services_of(session, stack.name)}
+    if existing and stack.applied_keys:
+        # The leader does this too, but after the images are pinned, and not if it has release 0.11.0.
+        withheld = {
+            key: text for key, text in (await judged(session, stack)).entries.items() if key in stack.applied_keys
+        }
+        pinned.unapplied = stack.unapplied | withheld
+        withhold(pinned, StackState(existing))
     to_resolve, warnings = [], []
     for spec in pinned.services:
         name, container = spec.annotations.name, spec.task.container
@@ -200,6 +209,9 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
         if name in existing and existing[name].spec.annotations.labels.get(IMAGE) == container.image:
             container.image = existing[name].spec.task.container.image
             warnings.append(f"service {name}: a plan builds nothing, so it does not show whether the image changes")
+    never_pulled = services_with(pinned, PULL_POLICY)
+    warnings += await pin_held(session, [one for one in to_resolve if one.annotations.name in never_pulled], existing)
+    to_resolve = [one for one in to_resolve if one.annotations.name not in never_pulled]
     more, unresolved = await pin_all(
         session, to_resolve, existing, options.resolve_image, stack.ambiguous_images, options.inherits_logins
     )

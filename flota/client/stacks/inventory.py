@@ -65,7 +65,9 @@ async def inventory(session: Session, name: str) -> StackState:
 
 async def judged(session: Session, stack: Stack) -> Verdict:
     """Return what a deploy of `stack` would not apply, as far as a client can tell."""
-    request = GetStackRequest(name=stack.name, with_revisions=True, with_source=bool(stack.unapplied))
+    request = GetStackRequest(
+        name=stack.name, with_revisions=True, with_source=bool(stack.unapplied or stack.applied_keys)
+    )
     past = (await session.control.GetStack(request)).revisions
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     existing = replace(await inventory(session, stack.name), all_networks={network.id: network for network in networks})

@@ -88,7 +88,8 @@ def program(task: Task, image: Mapping[str, Any]) -> tuple[Any, Any]:
     """
     spec = task.spec.container
     command = command_words(spec.args or (None if spec.command else image.get("Cmd")))
-    return entrypoint_words(spec.command or image.get("Entrypoint")) or None, command or None
+    inherited = None if spec.no_entrypoint else image.get("Entrypoint")
+    return entrypoint_words(spec.command or inherited) or None, command or None
 
 
 def listed(local: Local, networks: Mapping[str, Network], now: float) -> Json:

@@ -249,6 +249,12 @@ def _by_its_spec(task: Task) -> Json:
             }
             for each in spec.devices
         ],
+        "CgroupnsMode": spec.cgroup or ("private" if spec.private_cgroup else ""),
+        "DeviceCgroupRules": [*spec.device_rules],
+        **{
+            name: [{"Path": each.device, "Rate": each.rate} for each in spec.throttles if each.kind == kind]
+            for name, kind in THROTTLES.items()
+        },
         "ShmSize": spec.shm_size_bytes
         or next((each.tmpfs_size_bytes for each in spec.mounts if each.target == _SHM), 0),
     }

@@ -5,7 +5,8 @@ from flota.rpc.errors import InvalidArgument
 from flota.specs.errors import BadValue
 from flota.specs.networks.network_options import SHARED
 from flota.specs.syntax.devices import parse_device_rule
-from flota.v1.containers_pb2 import HostOptions, Throttle
+from flota.v1.containers_pb2 import HostOptions
+from flota.v1.types_pb2 import Throttle
 
 THROTTLES = {
     "BlkioDeviceReadBps": Throttle.KIND_READ_BYTES,

@@ -13,6 +13,11 @@ def command_words(value: str | Sequence[str] | None) -> list[str]:
     return [value] if isinstance(value, str) else list(value or ())
 
 
+def nano_cpus_of(quota: int, period: int) -> int:
+    """Convert a CPU quota to a limit. Both arguments are microseconds, and a period of 0 is the kernel's default."""
+    return quota * 10**9 // (period or 100_000)
+
+
 def entrypoint_words(value: str | Sequence[str] | None) -> list[str]:
     """Like `command_words`, but [""] means that there is no entry point."""
     words = command_words(value)
@@ -23,7 +28,7 @@ def command_line(spec: ContainerSpec, image_entrypoint: Sequence[str], image_com
     """Return what the container runs. An entry point in the spec, even a blank one, discards the image's command."""
     if spec.command:
         return [*entrypoint_words(spec.command), *spec.args]
-    return [*entrypoint_words(image_entrypoint), *(spec.args or image_command)]
+    return [*entrypoint_words(() if spec.no_entrypoint else image_entrypoint), *(spec.args or image_command)]
 
 
 def absolute_path(path: str) -> str:

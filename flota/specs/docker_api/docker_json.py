@@ -54,7 +54,6 @@ KEYS = {
     "Mount.volume_driver": "VolumeOptions.DriverConfig", "Mount.volume_node_affinity": "VolumeOptions.Affinity",
     # Docker's API has these only for standalone containers.
     "Mount.tmpfs_options": "", "NetworkAttachmentConfig.links": "",
-    "ResourceRequirements.cpu_shares": "", "ResourceRequirements.cpuset_cpus": "",
     "ResourceRequirements.cpuset_mems": "",
     "ResourceRequirements.pids_limit": "Limits.Pids",
     # SwapBytes has another meaning: see `_shown_swap` and `_read_limits`.

@@ -20,8 +20,9 @@ from flota.specs.rules.names import check_duration, check_labels, check_unique, 
 from flota.specs.rules.templates import check_template
 from flota.specs.services.health_checks import parse_http_target
 from flota.specs.services.secret_variables import find_secret, secrets_in
+from flota.specs.syntax.devices import parse_device_rule
 from flota.v1.specs_pb2 import ContainerSpec, ImageVariant
-from flota.v1.types_pb2 import ConfigChange, Device, DnsConfig, FileTarget, HealthConfig, Ulimit
+from flota.v1.types_pb2 import ConfigChange, Device, DnsConfig, FileTarget, HealthConfig, Throttle, Ulimit
 
 # Allows '_', which DNS does not, because Docker has always accepted it.
 _HOSTNAME = re.compile(r"\w(?:[\w-]*\w)?(?:\.\w(?:[\w-]*\w)?)*", re.ASCII)
@@ -83,6 +84,24 @@ def check_container(container: ContainerSpec) -> None:
     check_each("capability_drop", container.capability_drop, check_capability)
     check_ulimits(container.ulimits)
     _check_devices(container.devices)
+    if container.cgroup not in ("", "host"):
+        raise SpecError.of("cgroup", "cgroup namespace", container.cgroup, "only host is allowed")
+    check_each("device_rules", container.device_rules, _check_device_rule)
+    check_each("throttles", container.throttles, check_throttle)
+
+
+def _check_device_rule(rule: str) -> None:
+    try:
+        parse_device_rule(rule)
+    except BadValue as error:
+        raise SpecError.of((), "device rule", rule, error.allowed) from None
+
+
+def check_throttle(throttle: Throttle) -> None:
+    """Validate a limit on a block device. Only a node knows whether it has the device."""
+    check_word("kind", "kind of an I/O limit", throttle.kind, Throttle.Kind)
+    if not throttle.device.startswith("/") or "\0" in throttle.device:
+        raise SpecError.of("device", "device of an I/O limit", throttle.device, "a path such as /dev/sda is needed")
 
 
 def _check_texts(container: ContainerSpec) -> None:

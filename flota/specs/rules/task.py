@@ -36,6 +36,9 @@ _KNOWN_KEYS = frozenset(key for key in constraints.KEYS if not key.endswith(".KE
 _KNOWN_PREFIXES = tuple(f"{key.rpartition('.')[0]}." for key in constraints.KEYS if key.endswith((".KEY", ".NAME")))
 _FIXED_VALUES = {"node.role": ("manager", "worker"), "node.platform.os": ("linux",)}
 
+_MAX_CPU_SHARES = 262_144
+_CPU_RANGE = re.compile(r"([0-9]{1,4})(?:-([0-9]{1,4}))?")
+
 
 def check_task(task: TaskSpec) -> None:
     """Validate a task spec, except for references, which need the store."""
@@ -76,9 +79,20 @@ def check_resources(resources: ResourceRequirements) -> None:
         _check_generic(reserved.generic)
     if resources.pids_limit < 0:
         raise SpecError.of("pids_limit", "process limit", resources.pids_limit, "0 (no limit) or more is allowed")
-    if resources.cpu_shares or resources.cpuset_cpus or resources.cpuset_mems:
-        raise SpecError("cpu_shares", "cpu shares and cpusets are for containers without a service only")
+    if resources.cpuset_mems:
+        raise SpecError("cpuset_mems", "a set of memory nodes is for containers without a service only")
+    check_cpu_choice(resources)
     _check_swap(resources)
+
+
+def check_cpu_choice(resources: ResourceRequirements) -> None:
+    """Validate the CPU shares and the set of CPUs. Only a node knows whether it has those CPUs."""
+    if not 0 <= resources.cpu_shares <= _MAX_CPU_SHARES:
+        raise SpecError.of("cpu_shares", "CPU shares", resources.cpu_shares, f"0 to {_MAX_CPU_SHARES} are allowed")
+    for part in resources.cpuset_cpus.split(",") if resources.cpuset_cpus else ():
+        found = _CPU_RANGE.fullmatch(part.strip())
+        if found is None or int(found[2] or found[1]) < int(found[1]):
+            raise SpecError.of("cpuset_cpus", "set of CPUs", resources.cpuset_cpus, "a list such as 0-2,5 is needed")
 
 
 def _check_swap(resources: ResourceRequirements) -> None:

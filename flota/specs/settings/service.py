@@ -329,6 +329,15 @@ _WITHOUT_FLAG = (
         Setting(f"task.container.{kind}", help="Only Compose files and the API have hooks.", custom_key=kind)
         for kind in ("pre_start", "post_start", "pre_stop")
     ),
+    *(
+        Setting(f"task.{field}", help="Only Compose files and the API have it.", custom_key=key)
+        for field, key in (
+            ("container.cgroup", "cgroup"), ("container.private_cgroup", "cgroup"),
+            ("container.device_rules", "device_cgroup_rules"),
+            ("container.throttles", "blkio_config"), ("container.no_entrypoint", "entrypoint"),
+            ("resources.cpu_shares", "cpu_shares"), ("resources.cpuset_cpus", "cpuset"),
+        )
+    ),
     Setting("routes.router", help="Made from Traefik's labels."),
     Setting("routes.resolution", help="Managers derive it for the nodes."),
     Setting("endpoint.ports.name", help="As in Docker, only Compose files and the API name a port."),
@@ -337,8 +346,7 @@ _WITHOUT_FLAG = (
     *(
         Setting(field, help="Only standalone containers have it.")
         for field in (
-            "task.resources.cpu_shares", "task.resources.cpuset_cpus", "task.resources.cpuset_mems",
-            "task.networks.links", "endpoint.ports.last_published_port",
+            "task.resources.cpuset_mems", "task.networks.links", "endpoint.ports.last_published_port",
         )
     ),
 )  # fmt: skip

@@ -163,10 +163,18 @@ def parse_short_volume(text: str, folder: str) -> tuple[Mount, list[str]]:
     ]
 
 
+def has_unknown_option(text: str) -> bool:
+    """Whether a short volume has an option that no mount has, such as `r0`."""
+    return bool(_short_options(text) - {"", "ro", "rw", "nocopy", *words(Mount.Propagation), *_WITHOUT_EFFECT})
+
+
 def leaves_access_open(text: str) -> bool:
-    """Whether a short volume has an option that no mount has, such as `r0`, and neither `ro` nor `rw`."""
-    options = {option for part in text.split(":")[2:] for option in part.split(",")}
-    return not options & {"ro", "rw"} and bool(options - {"", "nocopy", *words(Mount.Propagation), *_WITHOUT_EFFECT})
+    """Whether a short volume has an unknown option, and neither `ro` nor `rw`."""
+    return has_unknown_option(text) and not _short_options(text) & {"ro", "rw"}
+
+
+def _short_options(text: str) -> set[str]:
+    return {option for part in text.split(":")[2:] for option in part.split(",")}
 
 
 def _short_option(mount: Mount, option: str) -> bool:

@@ -42,6 +42,7 @@ from flota.stacks.additions import apply_additions, withhold_host_network
 from flota.stacks.changes import WRITES, deploy_changes, with_hint
 from flota.stacks.difference import Baseline
 from flota.stacks.label_routes import leave_to_traefik
+from flota.stacks.late_keys import withhold
 from flota.stacks.lost_writers import LostWriters, undeclared
 from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.older_images import older_images
@@ -173,6 +174,7 @@ class _Planner:
         """Plan the deploy of files or of a commit."""
         refusal = await self._admit_files()
         self.warnings += await asyncio.to_thread(settle_profiles, self.stack, self.state)
+        self.warnings += await asyncio.to_thread(withhold, self.stack, self.state)
         resolution = await rotations.resolve_external(self.store, self._caller, self.stack, self.state)
         rules = partial(plan, prune=prunes, since=since, undoes_additions=since is not None and since.undoes_drift)
         made = await self._plan(rules, replace(self.state, converts_to_jobs=True), resolution)

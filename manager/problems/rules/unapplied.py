@@ -15,8 +15,8 @@ NOT_APPLIED = Code(
     "file-not-applied",
     "deploy",
     WARNING,
-    meaning="A stack runs without a protection that its files ask for, or mounts an `external` volume that no node "
-    "had. Its deploy has passed because the revision before it had the same gap; "
+    meaning="A stack runs without a protection or a key that its files ask for, or mounts an `external` volume that "
+    "no node had. Its deploy has passed because the revision before it had the same gap; "
     "[a new one is refused](compose.md#what-a-deploy-refuses).",
     remedy="Follow the remedy in the problem's text, and deploy the stack again.",
 )

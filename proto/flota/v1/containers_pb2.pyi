@@ -216,7 +216,7 @@ Global___Link: _TypeAlias = Link  # noqa: Y015
 
 @_typing.final
 class HostOptions(_message.Message):
-    """HostOptions are settings that services do not have."""
+    """HostOptions are settings of a standalone container that are not in its spec."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -247,12 +247,12 @@ class HostOptions(_message.Message):
         """Additional devices that the container may open or create, as TYPE MAJOR:MINOR PERMISSIONS."""
 
     @_builtins.property
-    def throttles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Throttle]: ...
+    def throttles(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Throttle]: ...
     def __init__(
         self,
         *,
         device_rules: _abc.Iterable[_builtins.str] | None = ...,
-        throttles: _abc.Iterable[Global___Throttle] | None = ...,
+        throttles: _abc.Iterable[_types_pb2.Throttle] | None = ...,
         host_cgroup_namespace: _builtins.bool = ...,
         pid_namespace_of: _builtins.str = ...,
         pid_namespace_path: _builtins.str = ...,
@@ -270,52 +270,6 @@ class HostOptions(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__umask) -> _WhichOneofReturnType__umask | None: ...
 
 Global___HostOptions: _TypeAlias = HostOptions  # noqa: Y015
-
-@_typing.final
-class Throttle(_message.Message):
-    """Throttle limits a container's use of a block device."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    class _Kind:
-        ValueType = _typing.NewType("ValueType", _builtins.int)
-        V: _TypeAlias = ValueType  # noqa: Y015
-
-    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Throttle._Kind.ValueType], _builtins.type):
-        DESCRIPTOR: _descriptor.EnumDescriptor
-        KIND_READ_BYTES: Throttle._Kind.ValueType  # 0
-        KIND_WRITE_BYTES: Throttle._Kind.ValueType  # 1
-        KIND_READ_OPERATIONS: Throttle._Kind.ValueType  # 2
-        KIND_WRITE_OPERATIONS: Throttle._Kind.ValueType  # 3
-
-    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
-    KIND_READ_BYTES: Throttle.Kind.ValueType  # 0
-    KIND_WRITE_BYTES: Throttle.Kind.ValueType  # 1
-    KIND_READ_OPERATIONS: Throttle.Kind.ValueType  # 2
-    KIND_WRITE_OPERATIONS: Throttle.Kind.ValueType  # 3
-
-    KIND_FIELD_NUMBER: _builtins.int
-    DEVICE_FIELD_NUMBER: _builtins.int
-    RATE_FIELD_NUMBER: _builtins.int
-    kind: Global___Throttle.Kind.ValueType
-    device: _builtins.str
-    """The device's path on the node."""
-    rate: _builtins.int
-    """Per second."""
-    def __init__(
-        self,
-        *,
-        kind: Global___Throttle.Kind.ValueType = ...,
-        device: _builtins.str = ...,
-        rate: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "kind", b"kind", "rate", b"rate"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Throttle: _TypeAlias = Throttle  # noqa: Y015
 
 @_typing.final
 class CreateContainerRequest(_message.Message):

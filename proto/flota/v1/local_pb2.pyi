@@ -2663,6 +2663,7 @@ class ResolveImageRequest(_message.Message):
     REFERENCE_FIELD_NUMBER: _builtins.int
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
+    HELD_ONLY_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """name[:tag] or name@sha256:…"""
     registry_auth: _builtins.str
@@ -2671,16 +2672,21 @@ class ResolveImageRequest(_message.Message):
     """Only for Control: the name of a service whose stored login is tried after registry_auth, if the caller may update
     that service.
     """
+    held_only: _builtins.bool
+    """Ask no registry, and answer with the ID of the image that nodes have under this name. The digest is empty if
+    nodes of several architectures each have their own.
+    """
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
         registry_auth: _builtins.str = ...,
         service: _builtins.str = ...,
+        held_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference", "registry_auth", b"registry_auth", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held_only", b"held_only", "reference", b"reference", "registry_auth", b"registry_auth", "service", b"service"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

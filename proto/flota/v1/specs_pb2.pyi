@@ -141,6 +141,11 @@ class ContainerSpec(_message.Message):
     PID_FIELD_NUMBER: _builtins.int
     IPC_FIELD_NUMBER: _builtins.int
     UTS_FIELD_NUMBER: _builtins.int
+    CGROUP_FIELD_NUMBER: _builtins.int
+    PRIVATE_CGROUP_FIELD_NUMBER: _builtins.int
+    DEVICE_RULES_FIELD_NUMBER: _builtins.int
+    THROTTLES_FIELD_NUMBER: _builtins.int
+    NO_ENTRYPOINT_FIELD_NUMBER: _builtins.int
     PRE_START_FIELD_NUMBER: _builtins.int
     POST_START_FIELD_NUMBER: _builtins.int
     PRE_STOP_FIELD_NUMBER: _builtins.int
@@ -183,6 +188,12 @@ class ContainerSpec(_message.Message):
     """"host": use the node's IPC namespace."""
     uts: _builtins.str
     """"host": use the node's UTS namespace, and thus its hostname."""
+    cgroup: _builtins.str
+    """"host": use the node's cgroup namespace."""
+    private_cgroup: _builtins.bool
+    """Without `cgroup`: use an own cgroup namespace also with cgroup v1, where that is not the default."""
+    no_entrypoint: _builtins.bool
+    """Without `command`: run `args`, or else the image's command, without the image's entrypoint."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -229,6 +240,12 @@ class ContainerSpec(_message.Message):
     def devices(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Device]:
         """A task is rejected on a node that lacks one of the devices."""
 
+    @_builtins.property
+    def device_rules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Additional devices that the container may open or create, as TYPE MAJOR:MINOR PERMISSIONS."""
+
+    @_builtins.property
+    def throttles(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Throttle]: ...
     @_builtins.property
     def pre_start(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hook]:
         """Containers that have to exit with 0, one after the other, before the program starts."""
@@ -285,6 +302,11 @@ class ContainerSpec(_message.Message):
         pid: _builtins.str = ...,
         ipc: _builtins.str = ...,
         uts: _builtins.str = ...,
+        cgroup: _builtins.str = ...,
+        private_cgroup: _builtins.bool = ...,
+        device_rules: _abc.Iterable[_builtins.str] | None = ...,
+        throttles: _abc.Iterable[_types_pb2.Throttle] | None = ...,
+        no_entrypoint: _builtins.bool = ...,
         pre_start: _abc.Iterable[Global___Hook] | None = ...,
         post_start: _abc.Iterable[Global___Hook] | None = ...,
         pre_stop: _abc.Iterable[Global___Hook] | None = ...,
@@ -292,7 +314,7 @@ class ContainerSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["dns", b"dns", "healthcheck", b"healthcheck", "stop_grace_period", b"stop_grace_period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["apparmor", b"apparmor", "args", b"args", "capability_add", b"capability_add", "capability_drop", b"capability_drop", "command", b"command", "configs", b"configs", "devices", b"devices", "dir", b"dir", "dns", b"dns", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_variants", b"image_variants", "init", b"init", "ipc", b"ipc", "labels", b"labels", "mounts", b"mounts", "no_new_privileges", b"no_new_privileges", "on_config_change", b"on_config_change", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "pid", b"pid", "post_start", b"post_start", "pre_start", b"pre_start", "pre_stop", b"pre_stop", "privileged", b"privileged", "read_only", b"read_only", "registry_auth", b"registry_auth", "seccomp_profile", b"seccomp_profile", "seccomp_unconfined", b"seccomp_unconfined", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "userns", b"userns", "uts", b"uts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apparmor", b"apparmor", "args", b"args", "capability_add", b"capability_add", "capability_drop", b"capability_drop", "cgroup", b"cgroup", "command", b"command", "configs", b"configs", "device_rules", b"device_rules", "devices", b"devices", "dir", b"dir", "dns", b"dns", "env", b"env", "groups", b"groups", "healthcheck", b"healthcheck", "hostname", b"hostname", "hosts", b"hosts", "image", b"image", "image_variants", b"image_variants", "init", b"init", "ipc", b"ipc", "labels", b"labels", "mounts", b"mounts", "no_entrypoint", b"no_entrypoint", "no_new_privileges", b"no_new_privileges", "on_config_change", b"on_config_change", "oom_score_adj", b"oom_score_adj", "open_stdin", b"open_stdin", "pid", b"pid", "post_start", b"post_start", "pre_start", b"pre_start", "pre_stop", b"pre_stop", "private_cgroup", b"private_cgroup", "privileged", b"privileged", "read_only", b"read_only", "registry_auth", b"registry_auth", "seccomp_profile", b"seccomp_profile", "seccomp_unconfined", b"seccomp_unconfined", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "stop_grace_period", b"stop_grace_period", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "throttles", b"throttles", "tty", b"tty", "ulimits", b"ulimits", "user", b"user", "userns", b"userns", "uts", b"uts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

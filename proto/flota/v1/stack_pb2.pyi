@@ -175,6 +175,45 @@ class StackSpec(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Services(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAMES_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            names: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class RestartsWithEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___StackSpec.Services: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___StackSpec.Services | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SERVICES_FIELD_NUMBER: _builtins.int
     NETWORKS_FIELD_NUMBER: _builtins.int
     SECRETS_FIELD_NUMBER: _builtins.int
@@ -190,8 +229,13 @@ class StackSpec(_message.Message):
     UNAPPLIED_FIELD_NUMBER: _builtins.int
     LISTS_UNAPPLIED_FIELD_NUMBER: _builtins.int
     BEHIND_TRAEFIK_FIELD_NUMBER: _builtins.int
+    APPLIED_KEYS_FIELD_NUMBER: _builtins.int
+    LISTS_KEYS_FIELD_NUMBER: _builtins.int
+    RESTARTS_WITH_FIELD_NUMBER: _builtins.int
     lists_unapplied: _builtins.bool
     """Set by clients from 0.11.0 on. Older ones report `unapplied` only among the warnings."""
+    lists_keys: _builtins.bool
+    """Set by clients from 0.12.0 on, which list those keys here or in `unapplied`."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """In the order of their deployment."""
@@ -242,6 +286,14 @@ class StackSpec(_message.Message):
     def behind_traefik(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The services whose labels are meant for the stack's own Traefik (stacks/label_routes.py)."""
 
+    @_builtins.property
+    def applied_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The entries of the keys that the specs apply, and that earlier releases ignored (stacks/late_keys.py)."""
+
+    @_builtins.property
+    def restarts_with(self) -> _containers.MessageMap[_builtins.str, Global___StackSpec.Services]:
+        """By service: the dependencies whose update replaces its tasks too."""
+
     def __init__(
         self,
         *,
@@ -260,10 +312,13 @@ class StackSpec(_message.Message):
         unapplied: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         lists_unapplied: _builtins.bool = ...,
         behind_traefik: _abc.Iterable[_builtins.str] | None = ...,
+        applied_keys: _abc.Iterable[_builtins.str] | None = ...,
+        lists_keys: _builtins.bool = ...,
+        restarts_with: _abc.Mapping[_builtins.str, Global___StackSpec.Services] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "behind_traefik", b"behind_traefik", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "applied_keys", b"applied_keys", "behind_traefik", b"behind_traefik", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_keys", b"lists_keys", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "restarts_with", b"restarts_with", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -633,6 +688,7 @@ class StackRevision(_message.Message):
     SINGLE_REPLICAS_FIELD_NUMBER: _builtins.int
     UNAPPLIED_FIELD_NUMBER: _builtins.int
     LISTS_UNAPPLIED_FIELD_NUMBER: _builtins.int
+    LISTS_KEYS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     WARNINGS_DIAGNOSTICS_FIELD_NUMBER: _builtins.int
     LISTS_WARNINGS_FIELD_NUMBER: _builtins.int
@@ -647,6 +703,7 @@ class StackRevision(_message.Message):
     summary: _builtins.str
     """A human-readable summary of the changes, such as "1 created, 2 changed"."""
     lists_unapplied: _builtins.bool
+    lists_keys: _builtins.bool
     lists_warnings: _builtins.bool
     """Set from 0.4.0 on, to tell a revision without warnings from one of a release that stored none."""
     @_builtins.property
@@ -713,6 +770,7 @@ class StackRevision(_message.Message):
         single_replicas: _abc.Iterable[_builtins.str] | None = ...,
         unapplied: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         lists_unapplied: _builtins.bool = ...,
+        lists_keys: _builtins.bool = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         warnings_diagnostics: _abc.Iterable[_diagnostics_pb2.Diagnostic] | None = ...,
         lists_warnings: _builtins.bool = ...,
@@ -720,7 +778,7 @@ class StackRevision(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_unapplied", b"lists_unapplied", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "unapplied", b"unapplied", "versions", b"versions", "warnings", b"warnings", "warnings_diagnostics", b"warnings_diagnostics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "deployed_at", b"deployed_at", "deployed_by", b"deployed_by", "lists_keys", b"lists_keys", "lists_unapplied", b"lists_unapplied", "lists_warnings", b"lists_warnings", "networks", b"networks", "objects", b"objects", "pinned_versions", b"pinned_versions", "revision", b"revision", "services", b"services", "sharing", b"sharing", "single_replicas", b"single_replicas", "source", b"source", "stack", b"stack", "summary", b"summary", "unapplied", b"unapplied", "versions", b"versions", "warnings", b"warnings", "warnings_diagnostics", b"warnings_diagnostics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

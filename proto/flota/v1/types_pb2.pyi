@@ -570,6 +570,52 @@ class Resources(_message.Message):
 Global___Resources: _TypeAlias = Resources  # noqa: Y015
 
 @_typing.final
+class Throttle(_message.Message):
+    """Throttle limits a container's use of a block device."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Throttle._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_READ_BYTES: Throttle._Kind.ValueType  # 0
+        KIND_WRITE_BYTES: Throttle._Kind.ValueType  # 1
+        KIND_READ_OPERATIONS: Throttle._Kind.ValueType  # 2
+        KIND_WRITE_OPERATIONS: Throttle._Kind.ValueType  # 3
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_READ_BYTES: Throttle.Kind.ValueType  # 0
+    KIND_WRITE_BYTES: Throttle.Kind.ValueType  # 1
+    KIND_READ_OPERATIONS: Throttle.Kind.ValueType  # 2
+    KIND_WRITE_OPERATIONS: Throttle.Kind.ValueType  # 3
+
+    KIND_FIELD_NUMBER: _builtins.int
+    DEVICE_FIELD_NUMBER: _builtins.int
+    RATE_FIELD_NUMBER: _builtins.int
+    kind: Global___Throttle.Kind.ValueType
+    device: _builtins.str
+    """The device's path on the node."""
+    rate: _builtins.int
+    """Per second."""
+    def __init__(
+        self,
+        *,
+        kind: Global___Throttle.Kind.ValueType = ...,
+        device: _builtins.str = ...,
+        rate: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "kind", b"kind", "rate", b"rate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Throttle: _TypeAlias = Throttle  # noqa: Y015
+
+@_typing.final
 class ResourceRequirements(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -588,10 +634,11 @@ class ResourceRequirements(_message.Message):
     memory_swappiness: _builtins.int
     """0…100, unset = the kernel's default."""
     cpu_shares: _builtins.int
-    """Standalone containers only. The relative CPU weight under contention; 0 = 1024."""
+    """The relative CPU weight under contention; 0 = 1024."""
     cpuset_cpus: _builtins.str
-    """Standalone containers only. The allowed CPUs and memory nodes, such as 0-2,5; empty = all."""
+    """The allowed CPUs, such as 0-2,5; empty = all."""
     cpuset_mems: _builtins.str
+    """Standalone containers only. The allowed memory nodes."""
     @_builtins.property
     def limits(self) -> Global___Resources:
         """The container cannot use more."""

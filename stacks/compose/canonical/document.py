@@ -18,6 +18,7 @@ from flota.stacks.compose.canonical.simple_values import (
     each_value,
     fields,
     flag,
+    keeps_variables,
     or_ignored,
     pairs,
     size,
@@ -172,3 +173,6 @@ def make_canonical(tree: Map, folder: str) -> None:
             location = top.of(tree, section)
             for name, value in tree[section].items():
                 tree[section][name] = reader(value, location.of(tree[section], name))
+    for volume in tree.get("volumes", {}).values():
+        if "driver_opts" in volume and not keeps_variables():
+            mounts.resolve_device(volume["driver_opts"], folder)

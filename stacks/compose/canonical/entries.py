@@ -170,6 +170,11 @@ def extra_hosts(value: Any, location: SourceLocation) -> Items:
     return made
 
 
+def is_described_device(text: str) -> bool:
+    """Whether an item of `devices` is a name of the Container Device Interface: VENDOR/CLASS=NAME."""
+    return not text.startswith("/") and "/" in text.partition("=")[0] and "=" in text
+
+
 def devices(value: Any, location: SourceLocation) -> Items:
     """Read `devices` as a list of SOURCE[:TARGET][:PERMISSIONS]. A mapping with these three keys is converted."""
     made = Items(value.place)
@@ -177,6 +182,9 @@ def devices(value: Any, location: SourceLocation) -> Items:
         here = location.of(value, index)
         if isinstance(each, Map):
             each = ":".join(filter(None, (text_of(each.get(key, "")) for key in ("source", "target", "permissions"))))
+        if is_described_device(text_of(each)):
+            made.put(text_of(each), here.place)
+            continue
         try:
             device = parse_device(text_of(each))
         except BadValue as error:

@@ -8,11 +8,13 @@ from flota.specs.settings.mount import MOUNT_SETTINGS
 from flota.specs.syntax.mounts import (
     absolute,
     check_mount,
+    has_unknown_option,
     leaves_access_open,
     parse_short_tmpfs,
     parse_short_volume,
     set_recursive,
 )
+from flota.specs.volumes.host_paths import bound_device
 from flota.stacks.compose.canonical.simple_values import (
     Reader,
     fields,
@@ -23,7 +25,7 @@ from flota.stacks.compose.canonical.simple_values import (
 from flota.stacks.compose.tree import Items, Map, SourceLocation
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.fields import EXTENSION, fill, readers
-from flota.v1.types_pb2 import Mount
+from flota.v1.types_pb2 import Driver, Mount
 
 _ON_LOSS = "x-on-loss"
 _READERS = readers(MOUNT_SETTINGS, {"volume": {"labels": pairs()}})
@@ -39,6 +41,26 @@ class DoubtfulTarget(str):
     """The target of a mount that is writable only because an unknown option is ignored."""
 
     __slots__ = ()
+
+
+class TargetWithUnknownOption(str):
+    """The target of a mount that has `ro` or `rw`, and an unknown option."""
+
+    __slots__ = ()
+
+
+class ResolvedDevice(str):
+    """The absolute path of a bound `device` that the file gives as a relative one."""
+
+    written: str
+
+
+def resolve_device(options: Map, folder: str) -> None:
+    """Make a relative `device` absolute if the volume's options bind it, as Docker Compose does."""
+    mount = Mount(volume_driver=Driver(options={key: options.get(key) or "" for key in ("o", "device")}))
+    if (written := bound_device(mount)) and not written.startswith(("/", "{{")):
+        options["device"] = ResolvedDevice(absolute(written, folder))
+        options["device"].written = written
 
 
 def _bind_source(written: str, folder: str) -> str:
@@ -75,7 +97,10 @@ def _short_mount(text: str, folder: str, location: SourceLocation) -> Map:
         entry.put("source", _bind_source(text.partition(":")[0], folder))
     elif mount.source:
         entry.put("source", mount.source)
-    entry.put("target", DoubtfulTarget(mount.target) if leaves_access_open(text) else mount.target)
+    marked = (
+        DoubtfulTarget if leaves_access_open(text) else TargetWithUnknownOption if has_unknown_option(text) else str
+    )
+    entry.put("target", marked(mount.target))
     if mount.read_only:
         entry.put("read_only", True)
     if mount.bind_propagation:

@@ -115,16 +115,14 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         shop.until("it is undone", lambda status: not status.drift and len(shop.tasks("web")) == 1)
 
         assert shop.as_operator("stack", "suspend", "shop").stdout == "Stack shop is suspended\n"
-        last = shop.repository.commit(
-            {"compose.yml": COMPOSE.replace("[VERSION, HOME]", "[VERSION=$A$B], domainname: a")}
-        )
+        last = shop.repository.commit({"compose.yml": COMPOSE.replace("[VERSION, HOME]", "[VERSION=$A$B], dns: a")})
         shop.as_operator("secret", "create", "shop_env", "-", input="A=4\n")
         flags = ("--git", shop.url, "--every", "1s", "--env-secret", "shop_env", "--env", "B=2")
         assert "is suspended" in shop.as_operator("stack", "follow", "shop", *flags).stdout
         resumed = shop.as_operator("stack", "resume", "shop")
-        assert (f"runs commit {last}" in resumed.stdout, "domainname" in resumed.stderr) == (True, True), resumed
+        assert (f"runs commit {last}" in resumed.stdout, "DNS server" in resumed.stderr) == (True, True), resumed
         assert shop.variables() == ["VERSION=42"]
-        assert "domainname" in shop.flota("stack", "history", "--format", "{{.Warnings}}", "shop")
+        assert "DNS server" in shop.flota("stack", "history", "--format", "{{.Warnings}}", "shop")
         shop.flota("stack", "rm", "shop")
         assert shop.flota("stack", "ls", "--format", "{{.Name}}") == ""
         wait_until(lambda: not list(swarm.lab.nodes["m1"].disk.glob("flota/checkouts/*")), "the trees are deleted")

@@ -10,7 +10,7 @@ from flota.manager.controllers.stacks.history import revisions
 from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.homes.preflight import external_volumes
 from flota.manager.migrations.stack_records import adopt_revisions
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.stacks.records import as_config, pack, unpack
 from flota.v1.backups_pb2 import BackupSnapshot, BackupStatus
 from flota.v1.stack_pb2 import DeployInput, StackRevision, StoredRevision
@@ -32,6 +32,7 @@ GAPS = {
     "variable": ("environment: [A=$DB]", "", r"yml:1: the variable DB is not set.*\$\{NAME:-\}", "variable-unset"),
     "password": ("environment: ['PASSWORD=x$Kq7']", "", "in the value of .*PASSWORD is not set", "variable-unset"),
     "runtime": ("runtime: runsc", "", "cannot get the runtime runsc", "file-not-applied"),
+    "key": ("mac_address: '02:42:ac:11:65:43'", "", r"mac_address \(db\) is not supported", "file-not-applied"),
     "seccomp": ("security_opt: ['seccomp:a.json']", "", "cannot read /none/a.json", "file-not-applied"),
     "internal": ("", "networks: {default: {internal: true}}", "shop_default .* become internal", "file-not-applied"),
     "encrypted": ("", "networks: {default: {driver_opts: {encrypted: ''}}}", "become encrypted", "file-not-applied"),
@@ -55,7 +56,9 @@ async def deploy_as_0_10(world, text, monkeypatch):
 
     spec = world.servers.stack_of(text)
     spec.ClearField("unapplied")
-    spec.lists_unapplied = False
+    spec.lists_unapplied = spec.lists_keys = False
+    for key in ("runtime", "mac_address"):
+        spec.warnings.extend([f"compose.yml:1: {key} (db) is ignored: the node decides"] * (key in text))
     if "seccomp" in text:
         spec.warnings[:] = ["compose.yml:1: security_opt: seccomp:a.json (db) is ignored: tasks have no such setting"]
     with monkeypatch.context() as patched:
@@ -147,7 +150,7 @@ async def test_the_source_of_an_older_revision_shows_what_its_warnings_lack(sour
 async def test_an_applied_file_is_no_problem():
     async with swarm() as world:
         await report(world, min(world.agents), "old")
-        keys = f"environment: ['A=${{DB:-}}'], runtime: nvidia, security_opt: ['seccomp:unconfined'], {MOUNT}"
+        keys = f"environment: ['A=${{DB:-}}'], runtime: runc, security_opt: ['seccomp:unconfined'], {MOUNT}"
         for version in (1, 2):
             await deploy(world, file(keys, f"{EXTERNAL}, networks: {{default: {{internal: true}}}}", version))
         assert world.container("db").image.startswith("app:2")
@@ -209,3 +212,33 @@ async def test_the_first_commit_may_have_the_unset_variables_of_the_last_deploy(
         await world.follow(file("user: $OLD", version=2))
         assert world.state == ("synced", "c1")
         assert len(await problems(world, "variable-unset")) == 1
+
+
+@on_virtual_time
+async def test_a_limit_that_was_ignored_waits_until_it_is_added_again():
+    async with swarm() as world:
+        spec = world.servers.stack_of(file())
+        spec.lists_keys = False
+        spec.warnings.append("compose.yml:1: cpu_quota (db) is ignored: use deploy.resources.limits.cpus")
+        await world.submit("ApplyStack", DeployInput(spec=spec))
+        await asyncio.sleep(100)
+        for keys, nano_cpus, reported in (("cpu_quota: 50000", 0, 1),) * 2 + (("", 0, 0), ("cpu_quota: 50000", 5e8, 0)):
+            await deploy(world, file(keys))
+            running = state_of(world.store, "shop").services["shop_db"].spec
+            assert running.task.resources.limits.nano_cpus == nano_cpus
+            assert len(await problems(world, "file-not-applied")) == reported
+
+
+@on_virtual_time
+async def test_a_key_that_an_older_worker_would_ignore_is_refused():
+    def downgrade(tx):
+        node = copy.deepcopy(next(iter(tx.nodes)))
+        node.description.engine.version = "0.11.0"
+        tx.update(node)
+
+    async with swarm() as world:
+        await deploy(world, file("cgroup: host"))
+        await world.store.update(downgrade)
+        await deploy(world, file("cgroup: host", version=2))
+        with pytest.raises(FlotaError, match=r"needs flota 0\.12\.0 on all nodes"):
+            await deploy(world, file("cgroup: host, entrypoint: []"))

@@ -519,14 +519,17 @@ def test_redeploying_an_exported_stack_changes_nothing(
 
 
 def test_lint(flota: Flota, tmp_path: Path) -> None:
-    good = write(tmp_path, "services: {web: {image: 'x:1'}}")
+    good = write(tmp_path, "services: {web: {image: 'x:1', expose: [80], pull_policy: always}}")
     assert flota("stack", "lint", "-c", str(good)) == Ran(0, "", "")
+    noted = write(tmp_path, "services: {web: {image: 'x:1', build: ., volumes: [/cache, '/srv:/srv']}}", "noted.yml")
+    done = flota("stack", "lint", "-c", str(noted))
+    assert (done.status, [": note: " in line for line in done.lines]) == (0, [True] * 3)
     bad = write(tmp_path, "services:\n  web: {image: x, runtime: nvidia,\n    user: $NOBODY}", "bad.yml")
     done = flota("stack", "lint", "-c", str(bad))
     assert (done.status, done.err) == (1, "")
     assert done.lines == [
         f"{bad}:3: the variable NOBODY is not set, so an empty string is used (a default: ${{NOBODY:-…}}) [ignored]",
-        f"{bad}:2: runtime (web) is ignored: the node decides [ignored]",
+        f"{bad}:2: runtime (web) is not supported: nvidia gives a task no GPU; write gpus: all [ignored]",
         f"{bad}:2: services.web.image: x can change over time and differ between nodes: name a version [moving-image]",
     ]
     assert flota("stack", "lint", "-c", str(bad), "--ignore", "moving-image", "--ignore", "ignored").status == 0

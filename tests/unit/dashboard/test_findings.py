@@ -273,10 +273,10 @@ async def test_the_remedy_for_pending_tasks_makes_them_run(clients: Clients, fla
 
 async def test_a_deploy_shows_no_hint_a_note_once_and_a_warning_always(clients: Clients) -> None:
     assert not await clients.deploy(file(more="expose: [80]") + "networks: {default: {driver: bridge}}")
-    text = file(more="cpu_shares: 2\n    cpuset: '0'")
+    text = file(more="container_name: a..b\n    dns: a")
     warning, note = (await clients.deploy(text, "--dry-run")).splitlines()
-    assert warning.startswith("Warning: compose.yml:11: cpuset")
-    assert note.startswith("Note: compose.yml:10: cpu_shares")
+    assert warning.startswith("Warning: compose.yml:11: services.db.dns")
+    assert note.startswith("Note: compose.yml:10: services.db.container_name")
     assert (await clients.deploy(text)).splitlines() == [warning, note]
     assert (await clients.deploy(f"# moved\n{text}")).splitlines() == [warning.replace(":11:", ":12:")]
     assert "Note: compose.yml:8: service shop_db: it is down" in await clients.deploy(file(more="user: a"))

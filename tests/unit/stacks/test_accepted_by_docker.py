@@ -56,12 +56,11 @@ def test_a_value_is_kept(keys):
         ("networks: {default: {aliases: ['']}}", "", False),
         ("extra_hosts: ['db:', db]", "", True),
         ("dns: [resolver, 192.0.2.1]", "dns: [192.0.2.1]", True),
-        ("devices: [nvidia.com/gpu=all, /dev/fuse]", "devices: [/dev/fuse]", True),
+        ("devices: [fuse, /dev/fuse]", "devices: [/dev/fuse]", True),
         ("restart: unless_stopped", "", True),
         ("tmpfs: [run, /a], volumes: [{type: tmpfs, target: /a}]", "tmpfs: /a", True),
         ("depends_on: [app]", "", True),
         ("networks: {default: {ipv4_address: 10.9.0.9}}, deploy: {mode: global}", "deploy: {mode: global}", True),
-        ("networks: {default: {ipv6_address: 'fd00::9'}}", "", True),
     ],
 )
 def test_a_value_is_corrected_or_ignored(keys, meaning, warns):

@@ -45,11 +45,11 @@ def bridge(options):
     return f"services: {{a: {{image: x}}}}\nnetworks: {{default: {{driver: bridge, driver_opts: {{{options}}}}}}}"
 
 
-def test_a_bridge_becomes_an_overlay_network_with_a_warning():
+def test_a_bridge_becomes_an_overlay_network():
     made = stack(bridge("com.docker.network.bridge.enable_icc: 'true', com.docker.network.driver.mtu: 1400"))
     (network,) = made.networks
     assert (network.driver.name, dict(network.driver.options)) == ("overlay", {"com.docker.network.driver.mtu": "1400"})
-    assert ["an overlay network is created instead" in warning for warning in made.warnings] == [True]
+    assert not made.warnings
 
 
 @pytest.mark.parametrize("option", ["name: br0", "enable_icc: 'false'", "host_binding_ipv4: 127.0.0.1"])

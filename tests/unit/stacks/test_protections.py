@@ -103,7 +103,7 @@ def test_an_unknown_option_that_leaves_a_mount_writable_is_unapplied(option):
     assert sorted(made.unapplied) == ["access s_a /d", "access s_b /d"]
 
 
-@pytest.mark.parametrize("option", ["ro", "Z", "cached,z", "delegated", "rshared", "nocopy", "ro,U", "rw,U"])
+@pytest.mark.parametrize("option", ["ro", "Z", "cached,z", "delegated", "rshared", "nocopy", "rw,z"])
 def test_dockers_options_and_a_stated_access_are_applied(option):
     assert not stack_of(f"services: {{a: {{image: x, volumes: ['/srv:/d:{option}']}}}}").unapplied
 

@@ -1,4 +1,4 @@
-"""No key is ignored silently: each key of the schema has an effect, causes a warning, or is refused.
+"""No key is ignored silently: each key of the schema is applied, is silent because it changes no result, or is refused.
 
 The tests remove each key from a file that has it, and expect a different result. They also check that
 docs/reference/compose.md names each key of a service, a deploy section and the top-level sections.
@@ -8,6 +8,7 @@ import copy
 import json
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ import pytest
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.compose.reading import read_document
 from flota.stacks.errors import ComposeError
-from flota.stacks.translation.ignored import SERVICE_KEYS
+from flota.stacks.translation import keys as decisions
 from flota.stacks.translation.stack import translate
 from tests.unit.stacks.helpers import plain, refusal
 from tests.unit.stacks.projects import CASES, FILES, Case
@@ -41,8 +42,23 @@ REFUSED = {
     "networks.*.ipam.driver": "services: {web: {image: x, networks: [n]}}\nnetworks: {n: {ipam: {driver: dhcp}}}",
     "secrets.*.driver": "services: {web: {image: x, secrets: [s]}}\nsecrets: {s: {driver: vault}}",
 }
-# These keys are informational or obsolete, and deliberately have no effect.
-MEANINGLESS = {"version", "services.*.ports[].name"}
+# Keys that a deploy refuses where they are new.
+UNSUPPORTED = {
+    *(f"services.*.{key}" for key in (*decisions.REFUSED, "cgroupns_mode", "runtime")),
+    *(f"services.*.networks.*.{key}" for key in decisions.REFUSED_OF_ATTACHMENTS),
+    "networks.*.enable_ipv4",
+    "networks.*.ipam.options",
+}
+# Keys that cannot change a result.
+WITHOUT_EFFECT = {
+    *(f"services.*.{key}" for key in ("annotations", "attach", "cpu_count", "cpu_percent", "credential_spec")),
+    *(f"services.*.{key}" for key in ("develop", "expose", "isolation", "pull_refresh_after", "ports[].app_protocol")),
+    "services.*.volumes[].consistency",
+    "services.*.volumes[].bind.selinux",
+    "secrets.*.driver_opts",
+    "models",
+    "version",
+}
 
 
 def keys(schema: dict[str, Any], path: str = "") -> Iterator[str]:
@@ -79,7 +95,7 @@ class Document:
         source = Source(str(path), json.dumps(content))
         try:
             project = load([source], str(path.parent), case.environment, name="", profiles=case.profiles)
-            return translate(project, project.name or "shop")
+            return translate(project, project.name or "shop", building=True)
         except ComposeError as error:
             return str(error)
 
@@ -126,17 +142,24 @@ def test_a_refused_key_is_named_in_the_error(key: str) -> None:
     assert said.startswith("c.yml:")
 
 
+def without_findings(made: Any) -> Any:
+    return made if isinstance(made, str) else replace(made, warnings=[], unapplied={})
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("key", sorted(LEAVES - MEANINGLESS - set(REFUSED)))
-def test_each_key_has_an_effect_or_causes_a_warning(key: str) -> None:
+@pytest.mark.parametrize("key", sorted(LEAVES - set(REFUSED)))
+def test_each_key_is_applied_or_refused_or_without_effect(key: str) -> None:
     words = key.replace("[]", ".[]").split(".")
     found = [(document, place) for document in documents() for place in places(document.content, words)]
     assert found, f"no file has {key}: every-key.yml shall"
-    for document, place in found:
-        if document.outcome(without(document.content, place)) != document.whole:
-            return
-    names = ", ".join(document.case.name for document, _ in found)
-    pytest.fail(f"{key} can be left out of {names}, and nothing tells")
+    pairs = ((document.whole, document.outcome(without(document.content, place))) for document, place in found)
+    if key in WITHOUT_EFFECT:
+        assert all(whole == rest for whole, rest in pairs)
+    elif key in UNSUPPORTED:
+        assert any(whole.unapplied.keys() - rest.unapplied.keys() for whole, rest in pairs)
+    else:
+        # A warning is no decision.
+        assert any(without_findings(whole) != without_findings(rest) for whole, rest in pairs), f"{key} is ignored"
 
 
 def chapter(heading: str) -> str:
@@ -160,6 +183,8 @@ def test_the_page_names_every_key(section: str, heading: str) -> None:
     assert known - named - elsewhere == set()
 
 
-def test_the_page_says_which_keys_are_ignored() -> None:
-    warned = " ".join(line for line in chapter("Services").splitlines() if "| warned |" in line)
-    assert set(SERVICE_KEYS) - set(re.findall(r"`([a-z0-9_]+)`", warned)) - {"build", "provider"} == set()
+@pytest.mark.parametrize(("support", "decided"), [("refused", UNSUPPORTED), ("no effect", WITHOUT_EFFECT)])
+def test_the_page_has_each_decision(support: str, decided: set[str]) -> None:
+    rows = " ".join(line for line in PAGE.read_text().splitlines() if re.match(rf"\|[^|]*\| \**{support}", line))
+    named = set(re.findall(r"[a-z0-9_]+", " ".join(re.findall(r"`([^`]*)`", rows))))
+    assert {key.rpartition(".")[2] for key in decided} - named == set()

@@ -182,10 +182,3 @@ def test_labels_of_traefik_1_are_one_warning_unless_the_stack_runs_traefik(image
 def test_labels_are_meant_for_the_stacks_own_traefik_on_any_port(proxy, is_traefik):
     app = "image: x, labels: ['traefik.http.routers.r.rule=Host(`a.b`)']"
     assert stack(f"services: {{app: {{{app}}}, proxy: {{{proxy}}}}}").behind_traefik == ["s_app"] * is_traefik
-
-
-@pytest.mark.parametrize(("device", "lines"), [("./db", [2]), ("db", [2]), ("/srv/db", [])])
-def test_a_relative_device_is_named_at_its_line(device, lines):
-    volumes = f"volumes: {{db: {{driver_opts: {{type: none, o: bind, device: {device}}}}}}}"
-    findings = stack(f"services: {{db: {{image: x, volumes: ['db:/db']}}}}\n{volumes}").warnings
-    assert [finding.line for finding in findings] == lines

@@ -149,9 +149,7 @@ class PullPolicy:
             if mine and (holders is None or holders.several_platforms):
                 raise ImageNotFound(f"{reference} was built or loaded by hand: each node has its own")
             if mine and not self._is_copy(mine):
-                answer = resolved(mine, await self._index.configuration(mine))
-                answer.named_at.FromMicroseconds(int(self._named_at(name, mine) * 1e6))
-                answer.built_for = self._index.catalogue.describe(mine).labels.get(BUILT_FOR, "")
+                answer = await self._described(name, mine)
                 answer.warning = await self._shadowing_warning(name, mine, auth)
                 return answer
             if holders is not None and holders.id and not holders.several_platforms:
@@ -168,6 +166,32 @@ class PullPolicy:
                     )
         with as_api_errors():
             return await self._resolve_there(name, auth)
+
+    async def resolve_held(self, reference: str) -> ResolveImageResponse:
+        """Pin a name to the ID of the image that a node has, and ask no registry. Raises ImageNotFound."""
+        name, nodes = parse_name(reference), self._sources.nodes
+        holders = await nodes.find(str(name), or_pulled=True) if nodes is not None else None
+        if holders is not None and holders.several_platforms:
+            return ResolveImageResponse()
+        with suppress(ImageNotFound):
+            mine = self._index.catalogue.find(str(name)).image.id
+            if not self._is_copy(mine) or holders is None or not holders.id:
+                return await self._described(name, mine)
+        if holders is None or not holders.id:
+            raise ImageNotFound(f"no node has the image {reference}")
+        return ResolveImageResponse(
+            digest=holders.id,
+            media_type=CONFIG,
+            platforms=[holders.platform],
+            named_at=holders.named_at,
+            built_for=holders.built_for,
+        )
+
+    async def _described(self, name: ImageReference, image_id: str) -> ResolveImageResponse:
+        answer = resolved(image_id, await self._index.configuration(image_id))
+        answer.named_at.FromMicroseconds(int(self._named_at(name, image_id) * 1e6))
+        answer.built_for = self._index.catalogue.describe(image_id).labels.get(BUILT_FOR, "")
+        return answer
 
     async def _resolve_id(self, name: ImageReference) -> ResolveImageResponse | None:
         """Describe NAME@ID if a node has the image with this id, and return None otherwise."""

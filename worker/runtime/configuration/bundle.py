@@ -279,7 +279,7 @@ def _namespaces(container: Container, machine: Machine, users: Path | None) -> l
     namespaces.append({"type": "mount"})
     if container.sandbox.netns:
         namespaces.append({"type": "network", "path": str(container.sandbox.netns)})
-    if machine.unified_cgroups:
+    if machine.unified_cgroups or container.task.spec.container.private_cgroup:
         namespaces.append({"type": "cgroup"})
     if users is not None:
         namespaces.append({"type": "user", "path": str(users)})

@@ -1,4 +1,4 @@
-"""Adds the options that only standalone containers have (HostOptions) to config.json."""
+"""Adds the options of a standalone container (HostOptions), and their equivalents in a spec, to config.json."""
 
 import os
 import stat
@@ -6,7 +6,9 @@ from typing import Any
 
 from flota.specs.errors import BadValue
 from flota.specs.syntax.devices import parse_device_rule
-from flota.v1.containers_pb2 import HostOptions, Throttle
+from flota.v1.containers_pb2 import HostOptions
+from flota.v1.specs_pb2 import ContainerSpec
+from flota.v1.types_pb2 import Throttle
 from flota.worker.runtime.container import BadContainer
 
 _SHARED_MEMORY = ("/dev/shm", "shm")
@@ -16,6 +18,13 @@ _THROTTLES = {
     Throttle.KIND_READ_OPERATIONS: "throttleReadIOPSDevice",
     Throttle.KIND_WRITE_OPERATIONS: "throttleWriteIOPSDevice",
 }
+
+
+def of_spec(spec: ContainerSpec) -> HostOptions:
+    """Return the options that a container's spec has."""
+    return HostOptions(
+        device_rules=spec.device_rules, throttles=spec.throttles, host_cgroup_namespace=bool(spec.cgroup)
+    )
 
 
 def add(config: dict[str, Any], options: HostOptions) -> None:

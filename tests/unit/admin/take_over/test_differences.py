@@ -15,7 +15,7 @@ VERSIONS = sorted(path.stem for path in ANSWERS.glob("*.json"))
 KNOWN = [*COMPARED, *(path for paths in NOT_COMPARED.values() for path in paths)]
 
 
-def changed(service, path, value):
+def changed(service, path, value, text=FILE):
     """The facts after a change in Docker alone."""
     answers = recorded()
     [place] = (found for found in answers["containers"] if found["Name"] == f"/s-{service}-1")
@@ -23,7 +23,7 @@ def changed(service, path, value):
     for parent in parents:
         place = place[parent]
     place[name] = value(place[name]) if callable(value) else value
-    return project(service, answers=answers)
+    return project(service, text, answers)
 
 
 def unknown_fields(value, path=""):
@@ -95,6 +95,20 @@ def test_a_setting_that_only_docker_has_is_named_without_its_secrets(path, value
 def test_an_edit_of_the_file_is_named(old, new, text):
     [warning] = difference_warnings(project("full", FILE.replace(old, new)))
     assert warning.endswith(text)
+
+
+@pytest.mark.parametrize(
+    ("keys", "path", "value"),
+    [
+        ("cpu_quota: 50000", "HostConfig.CpuQuota", 50000),
+        ("domainname: a.b", "Config.Domainname", "a.b"),
+        ("device_cgroup_rules: ['c 1:3 r']", "HostConfig.DeviceCgroupRules", ["c 1:3 r"]),
+    ],
+)
+def test_a_key_that_both_apply_is_no_difference(keys, path, value):
+    text = FILE.replace("  plain:\n", f"  plain:\n    {keys}\n")
+    assert not list(difference_warnings(changed("plain", path, value, text)))
+    assert list(difference_warnings(project("plain", text)))
 
 
 def test_the_restart_policy_that_an_interrupted_take_over_has_cleared_is_no_difference():

@@ -7,7 +7,14 @@ services:
   web:
     image: busybox:1.36
     attach: true
-    cgroupns_mode: private
+    cgroupns_mode: host
+    cgroup: host
+    cpu_period: 50000
+    cpu_quota: 10000
+    blkio_config: {device_read_bps: [{path: /dev/sda, rate: 1mb}]}
+    pull_policy: never
+    domainname: example.org
+    runtime: nvidia
     pull_refresh_after: 24h
     userns_mode: host
     pre_start:
@@ -39,8 +46,10 @@ services:
   idle:
     image: busybox
     models: [small]
-    deploy: {replicas: 0}
+    depends_on: {optional: {required: false}}
+    deploy: {replicas: 0, resources: {reservations: {devices: [{capabilities: [gpu], count: 1}]}}}
     networks: {plain: {driver_opts: {stable-address: "true"}}}
+  optional: {image: busybox, profiles: [rare]}
 networks:
   plain: {enable_ipv4: false, driver_opts: {com.docker.network.driver.mtu: "1400"}}
   six:

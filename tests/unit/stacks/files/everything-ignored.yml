@@ -1,4 +1,4 @@
-# Every key that means something on one machine and nothing in a swarm: each is named in a warning.
+# The keys that Docker Swarm lacks or ignores: each is applied, silent, or named in a warning.
 services:
   one:
     image: busybox

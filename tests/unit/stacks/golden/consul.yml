@@ -62,5 +62,4 @@ volumes:
     labels:
       keep: "yes"
     name: consul-{{.Task.Slot}}
-# Warning: FILES/consul.yml:21: deploy.placement.preferences: spread: node.id (server) is ignored: tasks are dealt evenly over nodes anyway
 # Warning: FILES/consul.yml:26: services.agent.network_mode: host is ignored, because the service has networks, routes or a network policy; remove one

@@ -71,32 +71,16 @@ x-anything:
   goes:
   - here
   - $NOT_A_VARIABLE
-# Warning: FILES/everything-ignored.yml:6: annotations (one) is ignored: tasks have labels, not annotations
-# Warning: FILES/everything-ignored.yml:8: blkio_config (one) is ignored: tasks have no such setting
+# Warning: FILES/everything-ignored.yml:8: blkio_config (one) is not supported: tasks have no weight, but only device_read_bps, device_write_bps, device_read_iops, device_write_iops
 # Warning: FILES/everything-ignored.yml:5: build (one) is ignored: image: is run as it is; flota stack deploy --build builds it
-# Warning: FILES/everything-ignored.yml:9: cgroup (one) is ignored: tasks have no such setting
-# Warning: FILES/everything-ignored.yml:10: cgroup_parent (one) is ignored: tasks have no such setting
-# Warning: FILES/everything-ignored.yml:12: cpu_count (one) is ignored: only Windows has it; use deploy.resources.limits.cpus
-# Warning: FILES/everything-ignored.yml:13: cpu_percent (one) is ignored: only Windows has it; use deploy.resources.limits.cpus
-# Warning: FILES/everything-ignored.yml:14: cpu_period (one) is ignored: use deploy.resources.limits.cpus
-# Warning: FILES/everything-ignored.yml:15: cpu_quota (one) is ignored: use deploy.resources.limits.cpus
-# Warning: FILES/everything-ignored.yml:16: cpu_rt_period (one) is ignored: tasks have no such setting
-# Warning: FILES/everything-ignored.yml:17: cpu_rt_runtime (one) is ignored: tasks have no such setting
-# Warning: FILES/everything-ignored.yml:18: cpu_shares (one) is ignored: use deploy.resources.reservations.cpus
-# Warning: FILES/everything-ignored.yml:19: cpuset (one) is ignored: it applies only to standalone containers
-# Warning: FILES/everything-ignored.yml:20: credential_spec (one) is ignored: only Windows has it
-# Warning: FILES/everything-ignored.yml:21: develop (one) is ignored: it is for development on one machine
-# Warning: FILES/everything-ignored.yml:22: device_cgroup_rules (one) is ignored: use devices:
-# Warning: FILES/everything-ignored.yml:24: domainname (one) is ignored: use hostname: with dots
-# Warning: FILES/everything-ignored.yml:25: external_links (one) is ignored: use networks: and aliases:
-# Warning: FILES/everything-ignored.yml:27: isolation (one) is ignored: only Windows has it
-# Warning: FILES/everything-ignored.yml:29: mac_address (one) is ignored: it applies only to standalone containers
-# Warning: FILES/everything-ignored.yml:45: networks.gw_priority (two) is ignored: the node chooses the gateway
-# Warning: FILES/everything-ignored.yml:45: networks.interface_name (two) is ignored: interfaces are named by the node
-# Warning: FILES/everything-ignored.yml:45: networks.priority (two) is ignored: networks are attached in the order of their names
-# Warning: FILES/everything-ignored.yml:31: oom_kill_disable (one) is ignored: tasks have no such setting
-# Warning: FILES/everything-ignored.yml:34: pull_policy (one) is ignored: a worker pulls what it does not have
-# Warning: FILES/everything-ignored.yml:35: runtime (one) is ignored: the node decides
-# Warning: FILES/everything-ignored.yml:36: security_opt: label:user:mine (one) is ignored: tasks have no such setting
-# Warning: FILES/everything-ignored.yml:38: storage_opt (one) is ignored: it applies only to standalone containers
-# Warning: FILES/everything-ignored.yml:39: use_api_socket (one) is ignored: tasks get no Docker API socket
+# Warning: FILES/everything-ignored.yml:10: cgroup_parent (one) is not supported: a task's cgroup is below that of its stack
+# Warning: FILES/everything-ignored.yml:16: cpu_rt_period (one) is not supported: tasks have no such setting
+# Warning: FILES/everything-ignored.yml:17: cpu_rt_runtime (one) is not supported: tasks have no such setting
+# Warning: FILES/everything-ignored.yml:25: external_links (one) is not supported: use networks: and aliases:
+# Warning: FILES/everything-ignored.yml:29: mac_address (one) is not supported: it follows from the task's IP address
+# Warning: FILES/everything-ignored.yml:45: networks.gw_priority (two) is not supported: the node chooses the gateway
+# Warning: FILES/everything-ignored.yml:45: networks.interface_name (two) is not supported: interfaces are named by the node
+# Warning: FILES/everything-ignored.yml:45: networks.priority (two) is not supported: networks are attached in the order of their names
+# Warning: FILES/everything-ignored.yml:31: oom_kill_disable (one) is not supported: tasks have no such setting
+# Warning: FILES/everything-ignored.yml:38: storage_opt (one) is not supported: tasks have no such setting
+# Warning: FILES/everything-ignored.yml:39: use_api_socket (one) is not supported: tasks get no Docker API socket

@@ -41,4 +41,3 @@ services:
 networks:
   default: {}
 # Warning: FILES/gpu.yml:12: deploy.resources.reservations.devices (train) is ignored: another key sets the number of GPUs
-# Warning: FILES/gpu.yml:4: runtime (train) is ignored: the node decides

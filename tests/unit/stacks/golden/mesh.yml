@@ -68,4 +68,3 @@ services:
       target: 443
 networks:
   default: {}
-# Warning: FILES/mesh.yml:5: ports.app_protocol (a) is ignored: the routing mesh does not inspect connections

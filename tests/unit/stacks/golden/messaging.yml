@@ -57,5 +57,3 @@ volumes:
   broker:
     external: true
     name: rabbit
-# Warning: FILES/messaging.yml:25: depends_on.restart (worker) is ignored: an update of one service leaves the others alone
-# Warning: FILES/messaging.yml:21: entrypoint: [] (worker) is ignored: the image's value is used, because a task cannot clear it

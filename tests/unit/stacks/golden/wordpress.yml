@@ -46,4 +46,3 @@ networks:
 volumes:
   db_data: {}
   wp_data: {}
-# Warning: FILES/wordpress.yml:12: expose (db) is ignored: all ports are open between the services of a network
