@@ -10,7 +10,6 @@ from flota.manager.homes.placement import bind_homes, homes
 from flota.manager.homes.preflight import bind_sources
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import lost_after
 from flota.manager.volumes.tracking import bind_tracker
-from flota.rpc.errors import FailedPrecondition
 from flota.specs.access.ownership import STACK
 from flota.v1.objects_pb2 import (
     BindHome,
@@ -19,6 +18,7 @@ from flota.v1.objects_pb2 import (
 from flota.v1.reboots_pb2 import NodeReboot
 from flota.v1.volume_transfers_pb2 import CheckTaskResponse
 from tests.simulation.scenes import on_virtual_time
+from tests.unit.manager.volumes.bind_answers import having
 from tests.unit.manager.volumes.objects import (
     ASSIGNED,
     CLOCK,
@@ -58,21 +58,6 @@ ON_A = BindHome(id=bind_homes._id_of("db", "/srv"), service="db", path="/srv", n
 OF_STACK = changed(ON_A, id="other", service="shop_web", node_id="c")
 RELEASE = ran("b", kind=Task.KIND_RELEASE_COMMAND)
 A_DOWN = node("a", state=DOWN)
-
-
-def having(node_ids, slow="", other_engine="", local=""):
-    """Answer as nodes of which only these have /srv, and none has /missing. It is shared, except on `local`."""
-
-    async def check(asked, checked):
-        await asyncio.sleep(60 if asked.id in slow else 0)
-        paths = {mount.source for mount in checked.spec.container.mounts if not mount.bind_create_source}
-        if "/missing" in paths or ("/srv" in paths and asked.id not in node_ids):
-            raise FailedPrecondition("no such path")
-        return CheckTaskResponse(
-            has_other_engine=asked.id in other_engine, shared_sources=() if asked.id in local else paths
-        )
-
-    return check
 
 
 @cases(

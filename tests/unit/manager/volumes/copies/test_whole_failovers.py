@@ -8,7 +8,8 @@ from flota.manager.volumes.tracking.bind_tracker import BindTracker
 from flota.v1.volume_transfers_pb2 import CheckTaskResponse
 from tests.simulation.scenes import on_virtual_time
 from tests.unit.manager.problems.support import found
-from tests.unit.manager.volumes.copies.test_replication import A_DOWN, ON_B, Leader
+from tests.unit.manager.volumes.bind_answers import having
+from tests.unit.manager.volumes.copies.copy_leader import A_DOWN, ON_B, Leader
 from tests.unit.manager.volumes.objects import (
     CLOCK,
     NO_NODE_A,
@@ -27,7 +28,6 @@ from tests.unit.manager.volumes.objects import (
     store_with,
     task,
 )
-from tests.unit.manager.volumes.test_bind_mounts import having
 
 COPIED = "data,copies=2,every=4s,on-loss=copy,lease=5s"
 PLAIN, WITH_BIND = service("db", COPIED), service("db", COPIED, "/srv")
