@@ -9,7 +9,8 @@
 A problem that is absent for less than RESOLVE_AFTER is the same problem when it returns, so a flapping service keeps
 its start time and its acknowledgement. This does not apply to a `planned` problem, such as a replica missing during an
 update, which gets a new start time. Until a problem of a service is active, only its downtime counts towards the delay,
-and the delay of an `uninterrupted` code starts again.
+and the delay of an `uninterrupted` code starts again. Downtime that the alarm of a lost node has covered stops counting
+when that alarm ends, so that the service gets its whole delay to start again.
 
 A problem that lasts is stored, and a new leader starts from those records.
 """
@@ -79,9 +80,12 @@ class Tracker:
         # A later release may have stored codes that this one cannot evaluate.
         self._entries = {one.id: _Entry(one, seconds(one.since)) for one in records if one.code in CODES}
         self._outages = {one.id.removesuffix(RECORD_SUFFIX): Outages.of(one) for one in records if one.outages}
+        self._advanced_at = math.inf
 
     def advance(self, findings: Mapping[str, Finding], now: float) -> None:
         """Apply the current findings of all rules."""
+        self._forget_reported_downtime(findings, now)
+        self._advanced_at = now
         self._count_outages(findings, now)
         for id, entry in list(self._entries.items()):
             # The clock was set back, or that of the previous leader was ahead.
@@ -96,6 +100,18 @@ class Tracker:
         for id, finding in findings.items():
             if isinstance(finding, Problem):
                 self._entries[id] = _Entry(finding, self._start_of(finding, findings.get(finding.cause), now))
+
+    def _forget_reported_downtime(self, findings: Mapping[str, Finding], now: float) -> None:
+        """Restart the counts of each service whose cause has raised an alarm, and has just ended."""
+        for id, entry in self._entries.items():
+            cause = self._entries.get(entry.problem.cause)
+            if cause is None or entry.absent_since is not None or isinstance(findings.get(cause.problem.id), Problem):
+                continue
+            was_alarm = cause.absent_since is None and not cause.is_pending(self._advanced_at)
+            if was_alarm and CODES[cause.problem.code].uninterrupted and CODES[entry.problem.code].cumulative:
+                self._outages.pop(id, None)
+                if self._advanced_at < entry.active_at:
+                    entry.since = now
 
     def _start_of(self, finding: Problem, cause: Finding | None, now: float) -> float:
         known = self._entries.get(finding.id)

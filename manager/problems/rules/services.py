@@ -27,6 +27,7 @@ from flota.specs.rollout.lifecycle import (
     is_paced_by_ports,
     is_started_and_wanted,
     lacks_listed_port,
+    predates_boot,
     was_assigned,
 )
 from flota.specs.rollout.monitoring import is_crash_looping, stopped_at
@@ -118,11 +119,10 @@ def replicas(view: View, service: Service) -> Findings:
     phases = [classify(task, view.store.nodes.get(task.node_id)) for task in tasks if is_replica(task)]
     ready = phases.count(Phase.READY)
     closed = phases.count(Phase.PORTS_CLOSED)
-    # Tasks in an unknown state may still be serving. `node-disconnected` reports them.
-    unready, wanted = (
-        status.running_tasks + status.unknown_tasks - ready - closed - phases.count(Phase.ON_TRIAL),
-        status.desired_tasks,
-    )
+    # The tasks of a disconnected node count as ready, because they may still serve. `node-disconnected` reports them.
+    running = [task for task in tasks if is_replica(task) and is_started_and_wanted(task)]
+    phases_of_running = [classify(task, view.store.nodes.get(task.node_id)) for task in running]
+    unready, wanted = phases_of_running.count(Phase.UNHEALTHY), status.desired_tasks
     name = service.spec.annotations.name
     if service.spec.HasField("global"):
         wanted += status.given_up_tasks
@@ -164,6 +164,7 @@ def replicas(view: View, service: Service) -> Findings:
     # could outlast the code's delay.
     is_expected |= bool(ready) and ready + _new_replicas(view, service, tasks, wanted) >= wanted
     lost = _lost_nodes(view, tasks)
+    has_failure = unready or lost or status.given_up_tasks or Phase.UNREACHABLE in phases_of_running
     is_expected |= ready + sum(may_be_paused(node, view.now) for node in lost) >= wanted
     command = "explain" if Phase.UNSCHEDULABLE in phases and not lost else "ps"
     yield REPLICAS.problem(
@@ -173,7 +174,7 @@ def replicas(view: View, service: Service) -> Findings:
         reason=why,
         severity=WARNING if ready else CRITICAL,
         pending=is_expected,
-        planned=not (unready or lost or status.given_up_tasks or any(_follows_failure(view, task) for task in tasks)),
+        planned=not (has_failure or any(_follows_failure(view, task) for task in tasks)),
         cause=DOWN.id_of(lost[0]) if ready + len(lost) >= wanted else failed_update_id(view, service),
     )
 
@@ -294,6 +295,9 @@ def _why_short(view: View, service: Service, tasks: Sequence[Task]) -> Wording:
         return why
     if lost := _lost_nodes(view, [task for task in tasks if task.node_id]):
         return f"node {node_name(lost[0])} is down"
+    for task in filter(is_wanted, tasks):
+        if (node := view.store.nodes.get(task.node_id)) is not None and predates_boot(task, node):
+            return f"node {node_name(node)} has restarted"
     served = {place_of(task) for task in tasks if _is_running(view, task)}
     failed = (
         task for task in tasks if task.status.error and not is_started_and_wanted(task) and place_of(task) not in served

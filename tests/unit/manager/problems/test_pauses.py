@@ -3,7 +3,7 @@
 import pytest
 
 from flota.manager.clocks.clock import timestamp
-from flota.manager.problems.model import View
+from flota.manager.problems.model import CRITICAL, View
 from flota.manager.problems.rules.nodes import DOWN
 from flota.manager.problems.rules.services import REPLICAS, replicas
 from flota.manager.problems.tracker import Tracker
@@ -27,6 +27,23 @@ def test_the_time_between_outages_does_not_count(problems, seconds_of_30, first_
         tracker.advance({problem.id: problem for problem in problems if now % 30 < seconds_of_30}, now)
         alarms += [now for problem in tracker.listed({}, now) if not problem.pending]
     assert min(alarms, default=None) == first_alarm
+
+
+@pytest.mark.parametrize("seems_ready_for", [0, 2])
+@pytest.mark.parametrize(
+    ("returns_at", "start_takes", "alarms"),
+    [(50, 20, False), (58, 5, False), (60, 5, False), (58, 70, True), (10, 55, True)],
+)
+def test_a_service_gets_its_whole_delay_after_the_alarm_of_its_node(returns_at, start_takes, alarms, seems_ready_for):
+    lost = REPLICAS.problem(Service(id="web"), "text", "", severity=CRITICAL, cause=NODE_DOWN.id)
+    starting = REPLICAS.problem(Service(id="web"), "text", "", severity=CRITICAL)
+    tracker, after_return = Tracker([]), []
+    for now in range(300):
+        is_starting = 0 <= now - returns_at - seems_ready_for < start_takes
+        problems = [NODE_DOWN, lost] if now < returns_at else [starting] if is_starting else []
+        tracker.advance({problem.id: problem for problem in problems}, now)
+        after_return += [problem for problem in tracker.listed({}, now) if now >= returns_at]
+    assert any(not problem.pending for problem in after_return) == alarms
 
 
 @pytest.mark.parametrize(("silence", "losses", "alarms"), [(12, 1, False), (12, 3, True), (25, 1, True)])

@@ -95,6 +95,14 @@ async def test_unready_tasks_do_not_count_as_replicas(swarm):
     assert (await swarm.said("service-replicas"))[0].startswith("critical: service web has 0 of 2 replicas ready")
 
 
+async def test_a_task_on_a_restarted_node_is_not_said_to_fail_a_health_check(swarm):
+    [task] = await swarm.add(running=1)
+    await swarm.change(task, 'status { boot_id: "first" }')
+    await swarm.change(swarm.store.nodes.get(task.node_id), 'description { boot_id: "second" }')
+    [problem] = await found(swarm.store, time.time(), "service-replicas")
+    assert (problem.text, problem.planned) == ("service web has 0 of 1 replicas: node m1 has restarted", False)
+
+
 @pytest.mark.parametrize("replicas", [1, 2])
 async def test_a_task_without_a_listed_port_is_said_to_get_traffic_while_no_task_is_ready(swarm, replicas):
     first, *_ = await swarm.add(replicas=replicas, running=replicas)
