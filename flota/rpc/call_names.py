@@ -8,6 +8,7 @@ _ACTIONS = {
     "RollbackStack": "rolling back a stack",
     "QueueForStack": "waiting to change a stack",
     "DecideRelease": "promoting or aborting a release",
+    "PlanStackAbort": "planning the abort of a release",
     "CreateRunTask": "running a command in a new task",
     "CreateDebugTask": "debugging a task",
     "Exec": "running a command in a task",

@@ -6,7 +6,8 @@ from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.reporting import Reporter
 from flota.specs.findings import Finding
 from flota.specs.stacks.stack_releases import has_way_back, is_active, no_way_back
-from flota.v1.stack_pb2 import DecideReleaseRequest, GetStackRequest, Release
+from flota.stacks.plan import DeployPlan
+from flota.v1.stack_pb2 import DecideReleaseRequest, GetStackRequest, PlanStackAbortRequest, Release
 
 
 async def release_of(session: Session, name: str) -> Release:
@@ -19,6 +20,11 @@ async def abort_findings(session: Session, name: str) -> list[Finding]:
     release, services = await release_of(session, name), await services_of(session, name)
     is_futile = is_active(release) and not has_way_back(release, (service.id for service in services))
     return [no_way_back(name)] if is_futile else []
+
+
+async def plan_abort(session: Session, name: str) -> DeployPlan:
+    """Return what an abort of the stack's release would restore, remove and leave."""
+    return DeployPlan.from_message(name, (await session.control.PlanStackAbort(PlanStackAbortRequest(name=name))).plan)
 
 
 async def decide(session: Session, name: str, reporter: Reporter, *, aborts: bool, detach: bool = False) -> None:

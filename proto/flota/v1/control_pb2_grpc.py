@@ -331,6 +331,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_stack__pb2.DecideReleaseRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_stack__pb2.DecideReleaseResponse.FromString,
                 _registered_method=True)
+        self.PlanStackAbort = channel.unary_unary(
+                '/flota.v1.Control/PlanStackAbort',
+                request_serializer=flota_dot_v1_dot_stack__pb2.PlanStackAbortRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
+                _registered_method=True)
         self.WatchStackRun = channel.unary_stream(
                 '/flota.v1.Control/WatchStackRun',
                 request_serializer=flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.SerializeToString,
@@ -794,6 +799,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PlanStackAbort(self, request, context):
+        """Returns what an abort of a stack's release would do to its services, and changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def WatchStackRun(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1203,6 +1215,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.DecideRelease,
                     request_deserializer=flota_dot_v1_dot_stack__pb2.DecideReleaseRequest.FromString,
                     response_serializer=flota_dot_v1_dot_stack__pb2.DecideReleaseResponse.SerializeToString,
+            ),
+            'PlanStackAbort': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanStackAbort,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackAbortRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.SerializeToString,
             ),
             'WatchStackRun': grpc.unary_stream_rpc_method_handler(
                     servicer.WatchStackRun,
@@ -2866,6 +2883,33 @@ class Control:
             '/flota.v1.Control/DecideRelease',
             flota_dot_v1_dot_stack__pb2.DecideReleaseRequest.SerializeToString,
             flota_dot_v1_dot_stack__pb2.DecideReleaseResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanStackAbort(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/PlanStackAbort',
+            flota_dot_v1_dot_stack__pb2.PlanStackAbortRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
             options,
             channel_credentials,
             insecure,

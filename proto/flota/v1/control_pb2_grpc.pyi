@@ -111,6 +111,8 @@ class ControlStub:
     RollbackStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]
     DecideRelease: _grpc.UnaryUnaryMultiCallable[_stack_pb2.DecideReleaseRequest, _stack_pb2.DecideReleaseResponse]
+    PlanStackAbort: _grpc.UnaryUnaryMultiCallable[_stack_pb2.PlanStackAbortRequest, _stack_pb2.PlanStackResponse]
+    """Returns what an abort of a stack's release would do to its services, and changes nothing."""
     WatchStackRun: _grpc.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]
     FollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]
     PlanFollowing: _grpc.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.PlanFollowingResponse]
@@ -211,6 +213,8 @@ class ControlAsyncStub(ControlStub):
     RollbackStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]  # type: ignore[assignment]
     RemoveStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]  # type: ignore[assignment]
     DecideRelease: _aio.UnaryUnaryMultiCallable[_stack_pb2.DecideReleaseRequest, _stack_pb2.DecideReleaseResponse]  # type: ignore[assignment]
+    PlanStackAbort: _aio.UnaryUnaryMultiCallable[_stack_pb2.PlanStackAbortRequest, _stack_pb2.PlanStackResponse]  # type: ignore[assignment]
+    """Returns what an abort of a stack's release would do to its services, and changes nothing."""
     WatchStackRun: _aio.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]  # type: ignore[assignment]
     FollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]  # type: ignore[assignment]
     PlanFollowing: _aio.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.PlanFollowingResponse]  # type: ignore[assignment]
@@ -656,6 +660,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _stack_pb2.DecideReleaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_stack_pb2.DecideReleaseResponse, _abc.Awaitable[_stack_pb2.DecideReleaseResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PlanStackAbort(
+        self,
+        request: _stack_pb2.PlanStackAbortRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.PlanStackResponse, _abc.Awaitable[_stack_pb2.PlanStackResponse]]:
+        """Returns what an abort of a stack's release would do to its services, and changes nothing."""
 
     @_abc_1.abstractmethod
     def WatchStackRun(

@@ -2003,9 +2003,28 @@ class GetStackResponse(_message.Message):
 Global___GetStackResponse: _TypeAlias = GetStackResponse  # noqa: Y015
 
 @_typing.final
-class DecideReleaseRequest(_message.Message):
+class PlanStackAbortRequest(_message.Message):
     """Continues or aborts a stack's release that is held or running canaries."""
 
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlanStackAbortRequest: _TypeAlias = PlanStackAbortRequest  # noqa: Y015
+
+@_typing.final
+class DecideReleaseRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int

@@ -46,6 +46,7 @@ def _requests(name: str, fields: Sequence[str], tasks: Sequence[Task]) -> list[d
             for source in (False, True)
         ],
         "PlanStack": [{"name": stack, "input": {"revision": 1}} for stack in _stacks(tasks)],
+        "PlanStackAbort": [{"name": stack} for stack in _stacks(tasks)],
         "Top": [{"task": task.id, "ps_arguments": arguments} for task in tasks for arguments in ((), PS_ARGUMENTS)],
     }
     return special.get(name) or [{field: id} for field in ids if field in fields for id in ids[field]] or [{}]
@@ -67,7 +68,7 @@ def api_answers(manager: LabNode, certificates: Path, tasks: Sequence[Task]) -> 
     """Return the responses that a user gets from each read call."""
     files = ((certificates / name).read_bytes() for name in ("ca.pem", "key.pem", "cert.pem"))
     options = [("grpc.ssl_target_name_override", "swarm-manager"), ("grpc.enable_http_proxy", 0)]
-    others = (*_STREAMS, "GetStack", "PlanStack", "ExplainService", "Top")
+    others = (*_STREAMS, "GetStack", "PlanStack", "PlanStackAbort", "ExplainService", "Top")
     found = {}
     with grpc.secure_channel(f"{manager.address}:2377", grpc.ssl_channel_credentials(*files), options) as channel:
         for path in NEEDED:
