@@ -1,7 +1,9 @@
 """Records of the audit log as sentences: "ann updated service shop_web." Pure."""
 
 import re
+import time
 
+from flota.specs.syntax.units import format_cpus, format_size
 from flota.v1.audit_pb2 import AuditChange, AuditRecord
 
 # Phrases for calls whose name does not read as verb plus object. {} is replaced by the record's subject.
@@ -15,25 +17,39 @@ _PHRASES = {
     "BeginUpgrade": "begin the upgrade of node {}",
     "CancelVolumeMove": "cancel the move of volume {}",
     "CertifyUser": "create a certificate for user {}",
+    "CheckChanges": "check a change of {}",
+    "CheckNodeChange": "check a change of node {}",
+    "CheckRegistryAuth": "log in to a registry",
     "ContainerChanges": "read the changes of container {}",
+    "ContainerLogs": "read the logs of container {}",
+    "ContainerSizes": "read the sizes of containers",
     "Copy": "copy files of task {}",
     "CopyPackage": "copy a package to node {}",
     "CreateDebugTask": "start a debug container beside task {}",
     "CreateRunTask": "run a one-off task of service {}",
     "DecideRelease": "promote or abort the release of stack {}",
+    "Events": "read the events",
     "Exec": "run a command in task {}",
     "ExecIn": "run a command in container {}",
     "Forward": "forward a port to {}",
+    "GetCaller": "read their own user",
+    "GetCluster": "read the swarm's settings",
     "GetJoinTokens": "read the join tokens",
     "GetPackage": "get a package from node {}",
     "GetUnlockKey": "read the unlock key",
+    "HoldRight": "keep a connection open",
+    "Info": "read the node's details",
+    "ListAudit": "read the audit log",
     "OpenSession": "log in by {}",
     "PauseUpdate": "pause the update of service {}",
     "PlanFollowing": "read the plan of a repository for stack {}",
+    "PlanStackAbort": "plan the abort of the release of stack {}",
+    "PlanStackInParts": "plan stack {}",
     "PromoteUpdate": "promote the update of service {}",
     "PromoteVolume": "promote a copy of volume {}",
     "PurgeLogs": "purge the logs of {}",
     "PutPackage": "upload a package to node {}",
+    "QueueForStack": "wait to change stack {}",
     "RedeemCode": "get a certificate by {}",
     "RemoveBackups": "remove backups of {}",
     "RemoveStackVolumes": "remove the volumes of stack {}",
@@ -44,17 +60,27 @@ _PHRASES = {
     "RollbackService": "roll back service {}",
     "RollbackStack": "roll back stack {}",
     "RunService": "start a run of service {}",
+    "StackWebhook": "call the webhook of stack {}",
+    "Stats": "read the resource usage of {}",
+    "StatsOf": "read the resource usage of container {}",
+    "Status": "read the node's status",
+    "SubscribeLogs": "read the logs of {}",
     "SuspendStack": "suspend or resume stack {}",
+    "Top": "list the processes of {}",
+    "TopOf": "list the processes of container {}",
     "TransferOwnership": "transfer the schedules and followed stacks of user {}",
-    "UpdateCluster": "update the swarm's settings",
     "UndoRestore": "undo a restore with volume {}",
+    "UpdateCluster": "update the swarm's settings",
     "VerifyBackup": "test a backup of {}",
     "VerifyCopy": "test a copy of volume {}",
+    "WaitContainer": "wait for container {}",
+    "Watch": "watch the swarm's changes",
+    "WatchStackRun": "watch a deploy",
 }
 _REGULAR = """
 abort acknowledge accept attach back connect create deploy export follow import invite load move pause promote prune
 pull push rebalance reboot recover remove rename renew restore resume roll save signal start suspend sync test unfollow
-update finish forward purge upload
+update finish forward purge upload call check confirm explain inspect list resolve wait watch
 """
 _PAST = {verb: f"{verb.removesuffix('e')}ed" for verb in _REGULAR.split()} | {
     "begin": "began",
@@ -63,6 +89,7 @@ _PAST = {verb: f"{verb.removesuffix('e')}ed" for verb in _REGULAR.split()} | {
     "commit": "committed",
     "copy": "copied",
     "get": "fetched",
+    "keep": "kept",
     "log": "logged",
     "plan": "planned",
     "put": "uploaded",
@@ -77,6 +104,41 @@ _PAST = {verb: f"{verb.removesuffix('e')}ed" for verb in _REGULAR.split()} | {
     "write": "wrote",
 }
 _VERBS = re.compile(r"^\w+|(?<= or )\w+")
+# One part of a field's path: its name, and the key or index of an entry.
+_PART = re.compile(r"(\w+)(?:\[(.*?)\](?=[. ]|$))?")
+# The maps whose keys may be numbers. Other numbers count the entries of a list from 0.
+_NAMED_ENTRIES = ("env", "labels", "users")
+# The users' words for the end of a path. An empty one marks a message that only groups fields.
+_FIELD_WORDS = {
+    "annotations": "",
+    "container": "",
+    "endpoint": "",
+    "orchestration": "",
+    "replicated": "",
+    "resources": "",
+    "root_ca": "",
+    "status": "",
+    "task": "",
+    "args": "command",
+    "command": "entrypoint",
+    "desired_role": "role",
+    "dir": "working directory",
+    "env": "variables",
+    "expires_at": "expiry",
+    "force_update": "number of forced restarts",
+    "healthcheck": "health check",
+    "limits.memory_bytes": "memory limit",
+    "limits.nano_cpus": "CPU limit",
+    "nano_cpus": "CPUs",
+    "pids_limit": "process limit",
+    "quota.memory_bytes": "memory quota",
+    "quota.nano_cpus": "CPU quota",
+    "read_only": "read-only flag",
+    "reservations.memory_bytes": "memory reservation",
+    "reservations.nano_cpus": "CPU reservation",
+    "sign_on": "single sign-on",
+    "stopped": "state “stopped”",
+}
 
 
 def sentence(record: AuditRecord) -> str:
@@ -101,16 +163,51 @@ def action(record: AuditRecord) -> str:
         phrase = f"{'call' if record.error else 'called'} {record.call}{' on {}' if record.subject else ''}"
     elif not record.error:
         phrase = _VERBS.sub(lambda verb: _PAST[verb[0]], phrase)
-    return f"{'tried to ' if record.error else ''}{phrase.replace('{}', record.subject).rstrip()}"
+    phrase = phrase.replace("{}", record.subject) if record.subject else re.sub("( of| to| by)? {}", "", phrase)
+    return f"{'tried to ' if record.error else ''}{phrase}"
 
 
 def change_sentence(change: AuditChange) -> str:
     """Describe one changed field."""
-    if change.old and change.new:
-        values = f" from {change.old} to {change.new}" if change.old != change.new else ""
-        return f"Changed {change.field}{values}."
-    if change.new or change.old:
-        return (
-            f"Set {change.field} to {change.new}." if change.new else f"Removed {change.field}, which was {change.old}."
-        )
-    return "Changed more fields." if change.field == "…" else f"Changed {change.field}."
+    if change.field == "…":
+        return "Changed more fields."
+    field, old, new = _field_words(change.field), _value(change.field, change.old), _value(change.field, change.new)
+    if old and new and old != new:
+        return f"Changed {field} from {old} to {new}."
+    if old == new:
+        return f"Changed {field}."
+    return f"Set {field} to {new}." if new else f"Removed {field}, which was {old}."
+
+
+def _field_words(path: str) -> str:
+    """Return "the CPU quota of user ann" for `users[ann].quota.nano_cpus`."""
+    if (listed := path.removesuffix(" (order)")) != path:
+        return f"the order of {_field_words(listed)}"
+    # The innermost object comes first. Each entry of a list or map is an object.
+    objects: list[str] = []
+    words: list[str] = []
+    parent = ""
+    for name, key in _PART.findall(path):
+        if f"{parent}.{name}" in _FIELD_WORDS:
+            words[-1] = _FIELD_WORDS[f"{parent}.{name}"]
+        else:
+            words.append(_FIELD_WORDS.get(name, re.sub("_(bytes|at)$", "", name).replace("_", " ")))
+        if key:
+            entry = " ".join(filter(None, words)).removesuffix("s")
+            objects.insert(0, f"{entry} {int(key) + 1 if key.isdecimal() and name not in _NAMED_ENTRIES else key}")
+            words = []
+        parent = name
+    if words:
+        objects.insert(0, f"the {' '.join(filter(None, words)) or parent.replace('_', ' ')}")
+    return " of ".join(objects)
+
+
+def _value(path: str, text: str) -> str:
+    """Return a number in the unit in which users write it."""
+    if not text.isdecimal():
+        return text
+    if path.endswith("nano_cpus"):
+        return format_cpus(int(text))
+    if path.endswith("_bytes"):
+        return format_size(int(text))
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(int(text))) if path.endswith("_at") else text
