@@ -17,7 +17,7 @@ from aiohttp import web
 from flota.base.background import lasting
 from flota.base.processes.unused_memory import give_back_memory
 from flota.base.wall_time import wall_time
-from flota.client.errors import ClientError
+from flota.client.errors import ClientError, Missing, status_of
 from flota.client.session import Session
 from flota.client.text.formatting import capital
 from flota.dashboard.access.access import Visitors, is_right
@@ -270,7 +270,10 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
             return await refuse(request, capital(text))
         if isinstance(error, grpc.aio.AioRpcError) and error.code() in _NOT_ALLOWED:
             return _failed(request, 403, "Access denied", text, await unsent(request))
-        return _failed(request, 502, "The cluster did not answer", text, await unsent(request))
+        if status_of(error) == "NOT_FOUND" or isinstance(error, Missing):
+            return _failed(request, 404, "Not found", capital(text), await unsent(request))
+        # A status does not tell whether the managers, a node, a registry or a backup target has failed. The text does.
+        return _failed(request, 502, "This page cannot be shown", capital(text), await unsent(request))
     except web.HTTPRequestEntityTooLarge:
         why = f"Nothing was changed. A form may have {format_size(_MAX_BYTES)} at most, its files included."
         return _failed(request, 413, "Request too large", why)
@@ -283,7 +286,8 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
 
 
 def _failed(request: web.Request, status: int, title: str, text: str, form: Mapping[str, str] = {}) -> web.Response:
-    page = request.app[TEMPLATES].get_template("failed.html").render({"unsent": "", **form}, title=title, text=text)
+    shown = {"unsent": "", "next": "/", **form, "is_post": request.method == "POST"}
+    page = request.app[TEMPLATES].get_template("failed.html").render(shown, title=title, text=text)
     return web.Response(text=page, content_type="text/html", status=status)
 
 

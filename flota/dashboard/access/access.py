@@ -48,7 +48,7 @@ class BrowserSession:
     seen: float = 0.0
     # Flash messages for the next page: (style, text).
     notes: list[tuple[str, str]] = field(default_factory=list)
-    # Page id → digests of the page's parts, for recently rendered pages that have not yet opened their event stream.
+    # Page id → digests of the page's parts, for recently rendered pages that have not yet opened their stream.
     pages: dict[str, dict[str, int]] = field(default_factory=dict)
     # The last refused form, until its page is shown again.
     refused: RefusedForm = field(default_factory=RefusedForm)
@@ -56,6 +56,8 @@ class BrowserSession:
     results: dict[str, tuple[str, Mapping[str, Any]]] = field(default_factory=dict)
     # The variables that were typed into each open editor, by a random id. No page shows them again.
     variables: dict[str, Mapping[str, str]] = field(default_factory=dict, repr=False)
+    # The pages that have answered recent forms, by a random id: the form's path, and the page's text.
+    answers: dict[str, tuple[str, str]] = field(default_factory=dict)
     rights: Rights = field(default_factory=Rights)
     # Set only when the dashboard runs on a manager: the user's name, and a client with the user's rights.
     name: str = ""
@@ -90,6 +92,18 @@ class BrowserSession:
         id = id or secrets.token_urlsafe(9)
         self.variables[id] = values
         return id
+
+    def keep_answer(self, action: str, page: str) -> str:
+        """Keep the page that answers a form, and return its id. Only the newest are kept."""
+        while len(self.answers) >= _MAX_PAGES:
+            del self.answers[next(iter(self.answers))]
+        id = secrets.token_urlsafe(9)
+        self.answers[id] = action, page
+        return id
+
+    def forget_answers(self, action: str) -> None:
+        """Forget the questions and previews of a form, which are outdated once its action has ended."""
+        self.answers = {id: answer for id, answer in self.answers.items() if answer[0] != action}
 
     def take_refused(self, page: str) -> RefusedForm:
         """Return and forget the refused form of a page. It is empty if the page has none."""

@@ -29,6 +29,10 @@ class Rights:
         """Whether the user may change the objects of `stack`. An empty name means objects outside any stack."""
         return self.operate and allows(self.stacks, stack)
 
+    def read_logs(self, stack: str) -> bool:
+        """Whether the user may read the logs of `stack`. An empty name means tasks outside any stack."""
+        return allows(self.stacks, stack)
+
     def owns(self, stack: str) -> bool:
         """Whether the user is limited to stacks, and this is one of them."""
         return covers(self.stacks, stack)

@@ -4,7 +4,29 @@ const $ = (selector) => document.querySelector(selector);
 // A one-time login link renders the overview page, so replace the link with that page's URL.
 if (location.pathname.startsWith("/enter/")) history.replaceState(null, "", "/");
 
-// --- live updates: one event stream, closed while the tab is hidden ---
+// Open a stream (streams.py), and call the handler of each event. None is called after the result's `close`.
+function listen(address, handlers) {
+  const url = new URL(address, location);
+  url.protocol = url.protocol.replace("http", "ws");
+  url.hash = "";
+  const socket = new WebSocket(url);
+  socket.onopen = handlers.open;
+  socket.onclose = handlers.close;
+  socket.onmessage = (message) => {
+    const [event, data] = JSON.parse(message.data);
+    handlers[event](data);
+  };
+  return {
+    close() {
+      socket.onmessage = socket.onclose = null;
+      // Browsers log an error if a socket is closed before it has opened.
+      if (socket.readyState === WebSocket.CONNECTING) socket.onopen = () => socket.close();
+      else socket.close();
+    },
+  };
+}
+
+// --- live updates: one stream, closed while the tab is hidden ---
 const live = $("#live");
 let stream = null;
 let lostSince = 0;
@@ -24,36 +46,37 @@ function follow() {
   // Send the page's id, so that the server's first update has only the changes since the page was rendered.
   const address = new URL(location.href);
   address.searchParams.set("page", live.dataset.live);
-  stream = new EventSource(address);
-  stream.onopen = () => { lostSince = 0; $("#lost").hidden = true; };
-  stream.addEventListener("live", (event) => {
-    const parts = JSON.parse(event.data);
-    $("#unanswered").hidden = true;
-    live.classList.add("moves");
-    if ("" in parts) {
-      Idiomorph.morph(live, parts[""], { ...morphing, morphStyle: "innerHTML" });
-    } else {
-      for (const [id, html] of Object.entries(parts)) {
-        const old = document.getElementById(id);
-        if (old) Idiomorph.morph(old, html, morphing);
-      }
+  stream = listen(address, {
+    open() { lostSince = 0; $("#lost").hidden = true; },
+    live: update,
+    unanswered(why) {
+      $("#unanswered span").textContent = why;
+      $("#unanswered").hidden = false;
+    },
+    gone: reload,
+    close() {
+      // The server ends a user's stream periodically, so the first attempt follows at once.
+      setTimeout(follow, lostSince ? 2000 : 300);
+      if (lostSince) reloadIfLoggedOut();
+      lostSince ||= Date.now();
+      if (Date.now() - lostSince > 1500) $("#lost").hidden = false;
+      stream = null;
+    },
+  });
+}
+function update(parts) {
+  $("#unanswered").hidden = true;
+  live.classList.add("moves");
+  if ("" in parts) {
+    Idiomorph.morph(live, parts[""], { ...morphing, morphStyle: "innerHTML" });
+  } else {
+    for (const [id, html] of Object.entries(parts)) {
+      const old = document.getElementById(id);
+      if (old) Idiomorph.morph(old, html, morphing);
     }
-    tellTimes();
-    light(lit);
-  });
-  stream.addEventListener("unanswered", (event) => {
-    $("#unanswered span").textContent = JSON.parse(event.data);
-    $("#unanswered").hidden = false;
-  });
-  stream.addEventListener("gone", reload);
-  stream.onerror = () => {
-    lostSince ||= Date.now();
-    if (Date.now() - lostSince > 1500) $("#lost").hidden = false;
-    if (stream.readyState !== EventSource.CLOSED) return;
-    stream = null;
-    setTimeout(follow, 2000);
-    reloadIfLoggedOut();
-  };
+  }
+  tellTimes();
+  light(lit);
 }
 // Do not reload while a form is being submitted, or the response with its result would be lost.
 function reload() { if (!isSending()) location.reload(); }

@@ -141,29 +141,29 @@
       told.textContent = "Enter the name of a stack or service.";
       return;
     }
+    log.query = query;
     redraw();
-    connect(query);
+    if (document.hidden) stream?.close();
+    else connect(query);
   }
   // When the connection is lost, the lines stay on the page and the next connection resumes after them.
   function connect(query) {
     stream?.close();
     const before = new Map(log.heard);
     const after = before.size ? { after: Math.floor(Math.max(...before.values())) - OVERLAP } : {};
-    const mine = stream = new EventSource(`/lines?${new URLSearchParams({ ...query, ...after })}`);
-    const on = (name, handle) => mine.addEventListener(name, (event) => {
-      handle(event.data && JSON.parse(event.data));
-      redraw();
-    });
     const again = (why) => {
       mine.close();
       log.trouble = why;
+      redraw();
       setTimeout(() => { if (stream === mine) connect(query); }, 2000);
     };
-    on("open", () => { log.trouble = ""; });
-    on("lines", (news) => receive(news, before));
-    on("end", (text) => { log.ending = text; mine.close(); });
-    on("lost", (why) => again(`${LOST}: ${why}`));
-    on("error", () => { again(LOST); reloadIfLoggedOut(); });
+    const mine = stream = listen(`/lines?${new URLSearchParams({ ...query, ...after })}`, {
+      open() { log.trouble = ""; redraw(); },
+      lines(news) { receive(news, before); redraw(); },
+      end(text) { log.ending = text; mine.close(); redraw(); },
+      lost(why) { again(`${LOST}: ${why}`); },
+      close() { again(LOST); reloadIfLoggedOut(); },
+    });
   }
   filter.addEventListener("input", () => { clearTimeout(timer); timer = setTimeout(begin, 250); });
   filter.addEventListener("submit", (event) => { event.preventDefault(); begin(); });
@@ -173,7 +173,13 @@
     hold.textContent = on ? "Resume" : "Pause";
     if (stream) redraw();
   });
-  addEventListener("pagehide", () => stream?.close());
+  // A hidden tab gives up its stream, because the server limits their number.
+  document.addEventListener("visibilitychange", () => {
+    if (document.hidden) {
+      stream?.close();
+      stream = null;
+    } else if (log.query && !log.ending) connect(log.query);
+  });
   if (filter.until.dataset.seconds) {
     const until = new Date(filter.until.dataset.seconds * 1000);
     // The field has local time, without a zone.

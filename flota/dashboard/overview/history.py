@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 import grpc
 from aiohttp import web
 
-from flota.dashboard.overview.overview import EventLine, counted, tell
+from flota.dashboard.overview.overview import EventLine, EventSubjects, counted, tell
 from flota.dashboard.rendering.charts import Chart, latencies, latency_chart
 from flota.dashboard.rendering.listing import Listing, Status
-from flota.dashboard.rendering.pages import CLUSTER, FIGURES, segment, session_of, show
+from flota.dashboard.rendering.pages import CLUSTER, FIGURES, browser_session_of, segment, session_of, show
 from flota.dashboard.state.periods import Period, period_of, query_around
 from flota.specs.messages.problems import HISTORY_SECONDS, severity_word
 from flota.specs.nodes.node_names import node_name
@@ -88,12 +88,12 @@ async def _events(request: web.Request, period: Period) -> tuple[list[tuple[Even
         return [], _reason(error)
     finally:
         stream.cancel()
-    lines = []
+    lines, subjects = [], EventSubjects(request, events)
     for event in reversed(events):
         node = event.attributes.get("node")
-        if line := tell(event, [node] if node else []):
+        if line := tell(event, [node] if node else [], subjects):
             lines.append((line, 1))
-    return lines if len(lines) <= _MAX_ROWS else counted(events), ""
+    return lines if len(lines) <= _MAX_ROWS else counted(events, subjects), ""
 
 
 def _reason(error: grpc.aio.AioRpcError) -> str:
@@ -114,6 +114,8 @@ def _rows(request: web.Request, problems: Sequence[PastProblem]) -> list[History
             "Logs": f"/logs?name={segment(log_source)}&{query}",
             "Charts": f"{page}?{query}#charts",
         }
+        if log_source and not browser_session_of(request).rights.read_logs(entry.stack):
+            del links["Logs"]
         severity = severity_word(entry)
         rows.append(HistoryRow(entry, Status("bad" if severity == "critical" else "busy", severity), links))
     return rows

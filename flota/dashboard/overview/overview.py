@@ -1,16 +1,26 @@
 """The overview page (the cluster's health, a map of its nodes, recent events), and the search."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from aiohttp import web
 
 from flota.client.text.formatting import natural, seconds_of
 from flota.client.text.summaries import display_name
+from flota.dashboard.access.rights import Rights
 from flota.dashboard.overview.headline import summarize
 from flota.dashboard.rendering.charts import charts
-from flota.dashboard.rendering.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, browser_session_of, segment, show
+from flota.dashboard.rendering.pages import (
+    CLUSTER,
+    FIGURES,
+    TEMPLATES,
+    VIEWS,
+    browser_session_of,
+    links_of,
+    segment,
+    show,
+)
 from flota.dashboard.rendering.problems import problem_list, visible_problems
 from flota.dashboard.stacks.stack_details import stacks_with_objects
 from flota.dashboard.state.cluster import Tables
@@ -18,6 +28,7 @@ from flota.dashboard.state.periods import period_of
 from flota.dashboard.state.usage_history import ALL
 from flota.dashboard.state.view_models import NodeView, ServiceView, urgent_first
 from flota.specs.messages.wording import brief
+from flota.specs.nodes.node_names import node_name
 from flota.specs.stacks.stack_records import is_record
 from flota.specs.task_states import is_wanted
 from flota.v1.store_pb2 import SwarmEvent
@@ -57,7 +68,7 @@ async def overview(request: web.Request) -> web.StreamResponse:
             "bars": bars,
             "charts": charts(app[FIGURES].points(ALL, period), period),
             "period": period,
-            "events": counted(app[CLUSTER].events)[:_MAX_EVENTS],
+            "events": counted(app[CLUSTER].events, EventSubjects(request, app[CLUSTER].events))[:_MAX_EVENTS],
         }
 
     return await show(request, "overview.html", make)
@@ -111,24 +122,45 @@ _UPDATES = {
 _VERBS = {"create": "was created", "remove": "was removed", "running": "started", "complete": "completed"}
 
 
-def counted(events: Sequence[SwarmEvent]) -> list[tuple[EventLine, int]]:
+class EventSubjects:
+    """The names and pages of the objects of some events."""
+
+    def __init__(self, request: web.Request, events: Iterable[SwarmEvent]) -> None:
+        self._links, self._nodes = links_of(request), request.app[CLUSTER].tables.nodes
+        # A node joins before it reports its hostname, so only its later events have that.
+        self._names = {one.id: name for one in events if one.kind == "node" and (name := one.attributes.get("name"))}
+
+    def name(self, event: SwarmEvent) -> str:
+        if name := event.attributes.get("name") or self._names.get(event.id):
+            return name
+        return node_name(self._nodes[event.id]) if event.id in self._nodes else event.id[:12]
+
+    def link(self, event: SwarmEvent) -> str:
+        """Return the page of a node, service or task. A removed task is represented by its service."""
+        if event.kind == "node":
+            return self._links.node(event.id)
+        service = event.attributes.get("service" if event.kind == "task" else "name", "")
+        return self._links.task(event.id) or self._links.service(service)
+
+
+def counted(events: Sequence[SwarmEvent], subjects: EventSubjects) -> list[tuple[EventLine, int]]:
     """Return the newest line of each repeated event with its count, newest first."""
     repeats: dict[tuple[str, str], list[SwarmEvent]] = {}
     for event in reversed(events):
         # A task that keeps failing moves from node to node.
-        if line := tell(event, nodes=()):
+        if line := tell(event, (), subjects):
             repeats.setdefault((line.what, line.text), []).append(event)
     lines = []
     for alike in repeats.values():
-        if line := tell(alike[0], sorted({event.attributes.get("node", "") for event in alike} - {""})):
+        if line := tell(alike[0], sorted({event.attributes.get("node", "") for event in alike} - {""}), subjects):
             lines.append((line, len(alike)))
     return lines
 
 
-def tell(event: SwarmEvent, nodes: Sequence[str]) -> EventLine | None:
+def tell(event: SwarmEvent, nodes: Sequence[str], subjects: EventSubjects) -> EventLine | None:
     """One line for an event that happened on `nodes`; None for events that the page omits."""
     attributes = event.attributes
-    name = attributes.get("name", "") or event.id[:12]
+    name, link = subjects.name(event), subjects.link(event)
     at, stack = seconds_of(event.at), attributes.get("stack", "")
     if event.kind == "task":
         if event.action in ("shutdown", "create", "remove"):
@@ -142,13 +174,12 @@ def tell(event: SwarmEvent, nodes: Sequence[str]) -> EventLine | None:
         if reason:
             text += f": {brief(reason)}"
         name = name.removesuffix(f".{event.id}")
-        return EventLine(_TONES.get(event.action, ""), name, text, f"/tasks/{event.id}", at, stack)
+        return EventLine(_TONES.get(event.action, ""), name, text, link, at, stack)
     if event.kind == "backup":
         text = {"complete": "is backed up", "overdue": "has an overdue backup"}.get(event.action, "was not backed up")
         return EventLine("ok" if event.action == "complete" else "bad", name, text, "/resources/backups", at)
     if event.kind not in ("service", "node"):
         return None
-    link = f"/{event.kind}s/{segment(name)}"
     state = attributes.get("updatestate.new", "")
     changes = [_UPDATES.get(state, f"update {state}")] if state else []
     changes += [
@@ -163,6 +194,8 @@ def tell(event: SwarmEvent, nodes: Sequence[str]) -> EventLine | None:
     ]
     if event.action == "update" and not changes:
         return None
+    if (event.kind, event.action) == ("node", "create"):
+        changes = ["joined"]
     text = ", ".join(changes) if changes else _VERBS.get(event.action, event.action)
     tone = "bad" if attributes.get("state.new") == "down" else _TONES.get(event.action, "")
     return EventLine(tone, name, brief(text), link, at, stack)
@@ -188,17 +221,23 @@ async def search(request: web.Request) -> web.StreamResponse:
     app = request.app
     services = app[VIEWS].services(app[CLUSTER].tables)
     nodes = app[VIEWS].nodes(app[CLUSTER].tables)
-    found = find(words, app[CLUSTER].tables, services, nodes)
+    found = find(words, app[CLUSTER].tables, services, nodes, browser_session_of(request).rights)
     text = app[TEMPLATES].get_template("found.html").render(found=found[:_MAX_FOUND], more=len(found) - _MAX_FOUND)
     return web.Response(text=text, content_type="text/html")
 
 
-def find(words: list[str], tables: Tables, services: list[ServiceView], nodes: list[NodeView]) -> list[Found]:
+def find(
+    words: list[str], tables: Tables, services: list[ServiceView], nodes: list[NodeView], rights: Rights
+) -> list[Found]:
     """Return the objects that match all words. Names that begin with the first word are sorted first."""
     stacks = sorted({service.stack for service in services if service.stack} | stacks_with_objects(tables), key=natural)
     all_of_them = [
         *(Found("Service", each.name, each.words, f"/services/{each.name}") for each in services),
-        *(Found("Logs", f"{each.name} logs", "", f"/services/{each.name}/logs") for each in services if words),
+        *(
+            Found("Logs", f"{each.name} logs", "", f"/services/{each.name}/logs")
+            for each in services
+            if words and rights.read_logs(each.stack)
+        ),
         *(Found("Route", route, each.name, f"/services/{each.name}") for each in services for route in each.routes),
         *(Found("Stack", name, "", f"/stacks/{segment(name)}") for name in stacks),
         *(Found("Node", each.name, each.words, f"/nodes/{each.id}") for each in nodes),

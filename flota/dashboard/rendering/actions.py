@@ -69,6 +69,7 @@ async def unsent(request: web.Request) -> dict[str, str]:
 async def done(request: web.Request, text: str, back: str = "", *, tone: str = "good") -> web.StreamResponse:
     """Redirect to the page of the form, which shows the result."""
     browser_session_of(request).tell(text, tone)
+    browser_session_of(request).forget_answers(request.path)
     return web.Response(status=303, headers={"Location": own_path(back or await field_of(request, "back"))})
 
 
@@ -113,6 +114,17 @@ async def result(request: web.Request) -> web.StreamResponse:
         return data
 
     return await show(request, template, make, live=False)
+
+
+@routes.get("/answers/{id}")
+async def answer(request: web.Request) -> web.StreamResponse:
+    """Show the page that has answered a form, or the form's own page if the answer is no longer kept."""
+    kept = browser_session_of(request).answers.get(request.match_info["id"])
+    if kept is None:
+        raise web.HTTPSeeOther(own_path(request.query.get("back", "/")))
+    response = web.Response(text=kept[1], content_type="text/html")
+    response.enable_compression()
+    return response
 
 
 def warner(request: web.Request) -> Callable[[str], None]:

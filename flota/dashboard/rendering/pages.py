@@ -1,6 +1,6 @@
 """Renders pages and keeps them updated.
 
-A page is a template plus a function that returns its data. After the first full render, the browser keeps an event
+A page is a template plus a function that returns its data. After the first full render, the browser keeps a
 stream open. When the cluster changes, the server renders the page again and sends the parts that differ. A part is an
 element with an id that the template marks with `part`. Nothing is queued: a slow reader gets fewer updates, never
 outdated ones. The stream request carries the page's id, so the first update contains only the changes since that page
@@ -10,18 +10,15 @@ was rendered.
 import asyncio
 import functools
 import gzip
-import json
 import math
 import re
 import time
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.resources import files
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import urlencode
 
 import grpc
 import jinja2
@@ -33,7 +30,10 @@ from flota.client.text.formatting import capital, short_id
 from flota.dashboard.access.access import BrowserSession, RefusedForm
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.charts import size
+from flota.dashboard.rendering.links import Links
+from flota.dashboard.rendering.links import segment as segment
 from flota.dashboard.rendering.page_output import for_user
+from flota.dashboard.rendering.streams import Tell, stream
 from flota.dashboard.state.cluster import Watched
 from flota.dashboard.state.polled_state import web_page_of
 from flota.dashboard.state.usage_history import Figures
@@ -56,8 +56,8 @@ THEMES = ("light", "dark")
 _STEP_SECONDS = 0.2
 # The maximum fraction of time that a stream spends rendering, regardless of the cluster's size.
 _SHARE = 0.25
-# Seconds between keepalive messages, which keep proxies and browsers from closing the stream.
-_KEEPALIVE_SECONDS = 15.0
+# Seconds between two updates of a page while the cluster does not change.
+_REFRESH_SECONDS = 15.0
 # Seconds between checks of a user's rights. A removed user keeps an open stream for about this long at most.
 _RIGHTS_CHECK_SECONDS = 30.0
 # Seconds before retrying after a page's gRPC call has failed.
@@ -138,11 +138,6 @@ def environment() -> jinja2.Environment:
     return made
 
 
-def segment(name: str) -> str:
-    """Escape a name as one URL path segment. Stack names (from labels) and hostnames may contain any character."""
-    return quote(name, safe="@")
-
-
 TEMPLATES = web.AppKey("templates", jinja2.Environment)
 # The templates of the overview page.
 _FIRST = ("page.html", "parts.html", "overview.html")
@@ -171,6 +166,10 @@ def browser_session_of(request: web.Request) -> BrowserSession:
     return request[VISITOR]
 
 
+def links_of(request: web.Request) -> Links:
+    return Links(request.app[CLUSTER].tables, browser_session_of(request).rights)
+
+
 def require(request: web.Request, is_allowed: bool, what: str) -> None:
     """Raise HTTPForbidden unless `is_allowed`. Use this where no manager authorizes a page or job before it starts."""
     if not is_allowed:
@@ -188,6 +187,7 @@ def _frame(request: web.Request) -> dict[str, Any]:
         "csrf": browser_session_of(request).csrf,
         "person": browser_session_of(request).name,
         "may": browser_session_of(request).rights,
+        "links": links_of(request),
         "may_leave": bool(browser_session_of(request).token or not browser_session_of(request).name),
         "theme": theme if theme in THEMES else "",
         "stale_reason": cluster.stale_reason,
@@ -197,13 +197,14 @@ def _frame(request: web.Request) -> dict[str, Any]:
 
 
 async def show(request: web.Request, template: str, make: Make, *, live: bool = True) -> web.StreamResponse:
-    """Respond with the rendered page, or with its update stream if the request accepts text/event-stream.
+    """Respond with the rendered page, or with its update stream if the request opens a WebSocket.
 
-    With `live=False`, the page opens no update stream.
+    With `live=False`, the page opens no update stream. A form is answered with a redirect to the page, because a
+    browser cannot go back to the response of a POST request.
     """
-    if request.headers.get("Accept", "").startswith("text/event-stream"):
-        return await _stream(request, template, make)
     visitor = browser_session_of(request)
+    if request.headers.get("Upgrade", "").lower() == "websocket":
+        return await stream(request, visitor.name, functools.partial(_updates, request, template, make))
     page = visitor.new_page() if live and request.method == "GET" else ""
     data = for_user(template, await make(), visitor.rights)
     shown = {**_frame(request), **data, "whole": True, "live": page, "notes": visitor.take_notes()}
@@ -211,50 +212,43 @@ async def show(request: web.Request, template: str, make: Make, *, live: bool = 
     text = request.app[TEMPLATES].get_template(template).render(shown)
     if page:
         visitor.pages[page] = _digests(parts_of(text.split(_LIVE)[1]))
+    if request.method == "POST":
+        id, back = visitor.keep_answer(request.path, _without_marks(text)), (await request.post()).get("back", "/")
+        return web.Response(status=303, headers={"Location": f"/answers/{id}?{urlencode({'back': back})}"})
     response = web.Response(text=_without_marks(text), content_type="text/html")
     response.enable_compression()
     return response
 
 
-async def _stream(request: web.Request, template: str, make: Make) -> web.StreamResponse:
-    found = request.app[TEMPLATES].get_template(template)
-    with open_stream(request) as response:
-        await response.prepare(request)
-        # Close a user's stream periodically. The page then reconnects, which checks the user's rights again.
-        end = time.monotonic() + _RIGHTS_CHECK_SECONDS if browser_session_of(request).name else math.inf
-        await response.write(b"retry: 300\n\n")
-        sent = browser_session_of(request).pages.pop(request.query.get("page", ""), {})
-        async for _ in request.app[CLUSTER].changes(_KEEPALIVE_SECONDS):
-            if (begun := time.monotonic()) > end:
-                return response
-            try:
-                data = for_user(template, await make(), browser_session_of(request).rights)
-                shown = {**_frame(request), **data, "whole": False}
-            except web.HTTPException:
-                # The page's object was removed. Make the browser reload, so that it shows the error page.
-                await tell(response, "gone", {})
-                return response
-            except grpc.aio.AioRpcError as error:
-                await tell(response, "unanswered", capital(error.details() or error.code().name))
-                # Send the whole page with the next update, which clears the error message.
-                sent = {}
-                await asyncio.sleep(_RETRY_SECONDS)
-                continue
-            text = found.render(shown)
-            parts = parts_of(text)
-            digests = _digests(parts)
-            changed = {name: text for name, text in parts.items() if sent.get(name) != digests[name]}
-            if "" in changed:
-                # The markup outside the parts has changed, so send the whole page.
-                await tell(response, "live", {"": _without_marks(text)})
-            elif changed:
-                await tell(response, "live", changed)
-            else:
-                await response.write(b": here\n\n")
-            sent = digests
-            took = time.monotonic() - begun
-            await asyncio.sleep(max(_STEP_SECONDS, took / _SHARE))
-    return response
+async def _updates(request: web.Request, template: str, make: Make, tell: Tell) -> None:
+    found, visitor = request.app[TEMPLATES].get_template(template), browser_session_of(request)
+    # Close a user's stream periodically. The page then reconnects, which checks the user's rights again.
+    end = time.monotonic() + _RIGHTS_CHECK_SECONDS if visitor.name else math.inf
+    sent = visitor.pages.pop(request.query.get("page", ""), {})
+    async for _ in request.app[CLUSTER].changes(_REFRESH_SECONDS):
+        if (begun := time.monotonic()) > end:
+            return
+        try:
+            data = for_user(template, await make(), visitor.rights)
+        except web.HTTPException:
+            # The page's object was removed. Make the browser reload, so that it shows the error page.
+            await tell("gone", {})
+            return
+        except grpc.aio.AioRpcError as error:
+            await tell("unanswered", capital(error.details() or error.code().name))
+            # Send the whole page with the next update, which clears the error message.
+            sent = {}
+            await asyncio.sleep(_RETRY_SECONDS)
+            continue
+        text = found.render({**_frame(request), **data, "whole": False})
+        parts = parts_of(text)
+        digests = _digests(parts)
+        changed = {name: text for name, text in parts.items() if sent.get(name) != digests[name]}
+        # If the markup outside the parts has changed, send the whole page.
+        await tell("live", {"": _without_marks(text)} if "" in changed else changed)
+        sent = digests
+        took = time.monotonic() - begun
+        await asyncio.sleep(max(_STEP_SECONDS, took / _SHARE))
 
 
 def parts_of(text: str) -> dict[str, str]:
@@ -275,33 +269,3 @@ def _digests(parts: Mapping[str, str]) -> dict[str, int]:
 
 def _without_marks(text: str) -> str:
     return _MARK.sub("", text)
-
-
-# The limits on open streams, in total and per user. Each stream renders its page again on every change.
-_MAX_STREAMS, _MAX_OF_USER = 64, 16
-_open: Counter[str] = Counter()
-
-
-@contextmanager
-def open_stream(request: web.Request) -> Iterator[web.StreamResponse]:
-    """Open an event stream. Raises HTTPTooManyRequests."""
-    user = browser_session_of(request).name
-    if _open.total() >= _MAX_STREAMS:
-        raise web.HTTPTooManyRequests(text=f"{_MAX_STREAMS} pages are open already: close some")
-    if user and _open[user] >= _MAX_OF_USER:
-        raise web.HTTPTooManyRequests(text=f"{user} has {_MAX_OF_USER} pages open already: close some")
-    _open[user] += 1
-    try:
-        yield web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
-    except ConnectionError:
-        # The page was closed.
-        pass
-    finally:
-        _open[user] -= 1
-        if not _open[user]:
-            del _open[user]
-
-
-async def tell(response: web.StreamResponse, event: str, data: object) -> None:
-    """Send one server-sent event, with backpressure."""
-    await response.write(f"event: {event}\ndata: {json.dumps(data, ensure_ascii=False)}\n\n".encode())

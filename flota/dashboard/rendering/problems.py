@@ -25,6 +25,7 @@ _LIST_PAGES = {
     "user": "/users",
     "notifier": "/notifications",
 }
+_FOR_ADMINS = ("user", "notifier")
 
 
 class ProblemRow(NamedTuple):
@@ -63,7 +64,7 @@ def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown
         return ProblemRow(
             problem,
             _text_of(problem, shown_errors),
-            link_of(problem),
+            link_of(problem) if browser_session_of(request).rights.admin or kind_of(problem) not in _FOR_ADMINS else "",
             tone_of([problem], "off"),
             "waiting" if is_expected(problem) else severity_word(problem),
             fix_in_words(problem, request.app[CLUSTER], browser_session_of(request).rights, request.path),

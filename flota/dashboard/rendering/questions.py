@@ -28,7 +28,7 @@ _ANSWER = "confirmed"
 async def confirm(
     request: web.Request, question: str, button: str, warnings: Iterable[str], steps: Sequence[Step] = ()
 ) -> None:
-    """Return if the user has confirmed these findings and planned steps. Otherwise raise HTTPOk with the question.
+    """Return if the user has confirmed these findings and planned steps. Otherwise end the request with the question.
 
     The page repeats the form's fields, so a form with a secret may ask only if `is_sent_by_script`.
     """
@@ -48,7 +48,7 @@ async def confirm(
         "button": button,
         "findings": findings,
         "steps": steps,
-        "is_harmful": bool(at_least(Severity.WARNING, findings)),
+        "is_harmful": bool(at_least(Severity.WARNING, findings)) or any(step.action == "remove" for step in steps),
         "is_repeated": bool(answer),
         "fields": {name: value for name, value in form.items() if name not in ("csrf", "back")} | {_ANSWER: digest},
         "back": own_path(await field_of(request, "back")),
@@ -57,9 +57,8 @@ async def confirm(
     async def make() -> Mapping[str, Any]:
         return shown
 
-    page = await show(request, "question.html", make, live=False)
-    assert isinstance(page, web.Response)
-    raise web.HTTPOk(text=page.text, content_type="text/html")
+    redirect = await show(request, "question.html", make, live=False)
+    raise web.HTTPSeeOther(redirect.headers["Location"])
 
 
 async def confirm_warnings(request: web.Request, question: str, button: str, warnings: Sequence[str]) -> None:

@@ -42,6 +42,8 @@ def fix_in_words(problem: Problem, cluster: Watched, rights: Rights, path: str) 
     """Return a problem's fix for the page at `path`. It names the buttons in place of their commands."""
 
     def button(line: str) -> str:
+        if shlex.split(line)[1:2] == ["logs"] and not rights.read_logs(problem.stack):
+            return "ask an admin for its logs"
         found = list(_buttons(line, problem, cluster, rights))
         if any(one.url == path and not one.question and one.fields is None for one in found):
             return "see this page"
@@ -52,7 +54,7 @@ def fix_in_words(problem: Problem, cluster: Watched, rights: Rights, path: str) 
 
 def _buttons(line: str, problem: Problem, cluster: Watched, rights: Rights) -> Iterator[Remedy]:
     command = shlex.split(line)[1:]
-    yield from _for_viewers(command, cluster)
+    yield from _for_viewers(command, cluster, rights.read_logs(problem.stack))
     if rights.change(problem.stack):
         yield from _for_services(command, problem.name, cluster)
         yield from _for_stacks(command)
@@ -66,9 +68,9 @@ def sync_question(stack: str) -> str:
     return f"Deploy the newest commit of {stack}? This undoes manual changes to the stack."
 
 
-def _for_viewers(command: list[str], cluster: Watched) -> Iterator[Remedy]:
+def _for_viewers(command: list[str], cluster: Watched, may_read_logs: bool) -> Iterator[Remedy]:
     match command:
-        case ["logs", name]:
+        case ["logs", name] if may_read_logs:
             yield Remedy("Show logs", f"/services/{segment(name)}/logs")
         case ["service", "ps" | "explain", *options, name]:
             unplaced = filter(is_wanted, cluster.tables.on_node.get("", {}).values())
@@ -108,9 +110,10 @@ def _for_stacks(command: list[str]) -> Iterator[Remedy]:
     match command:
         case ["stack", "sync", name]:
             yield Remedy("Sync now", f"/stacks/{segment(name)}/sync", sync_question(name))
-        case ["stack", "promote" | "abort" as verb, name]:
-            label = verb.capitalize()
-            yield Remedy(label, f"/stacks/{segment(name)}/{verb}", f"{label} the release of stack {name}?")
+        case ["stack", "promote", name]:
+            yield Remedy("Promote", f"/stacks/{segment(name)}/promote", f"Promote the release of stack {name}?")
+        case ["stack", "abort", name]:
+            yield Remedy("Abort", f"/stacks/{segment(name)}/abort", fields={})
 
 
 def _for_backups(command: list[str], problem: Problem, cluster: Watched, rights: Rights) -> Iterator[Remedy]:

@@ -89,10 +89,11 @@ async def newest(request: web.Request) -> web.StreamResponse:
     changed, warnings = await take_newest(session_of(request), name, review=review)
     if warnings and not changed:
         raise ClientError(f"nothing was changed: {warnings[0]}")
-    message = f"{name} is updated to the newest image" if changed else f"{name} has the newest image"
     for warning in warnings:
         warner(request)(warning)
-    return await done(request, message)
+    if not changed:
+        return await done(request, f"{name} has the newest image")
+    return await services.changed(request, name, f"{name} is updated to the newest image")
 
 
 async def _forget_hooks(request: web.Request, service: Service) -> None:

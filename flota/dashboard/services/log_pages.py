@@ -20,12 +20,12 @@ from flota.dashboard.rendering.pages import (
     CLUSTER,
     VIEWS,
     browser_session_of,
-    open_stream,
+    require,
     segment,
     session_of,
     show,
-    tell,
 )
+from flota.dashboard.rendering.streams import Tell, counted_stream, stream
 from flota.dashboard.services import services
 from flota.dashboard.state.periods import time_parameter
 from flota.specs.logs.log_lines import Line, Source, source_of, sources_of, stamp
@@ -77,8 +77,8 @@ class Reader(BatchSink):
         await self._has_space.wait()
         names = {source: self._task_names.of(source) for source in sources_of(lines)}
         for source, time, _, data in lines:
-            stream, text = "err" if source.stream == LogStream.LOG_STREAM_STDERR else "out", plain(data)
-            row = time / 1e9, *names[source], stream, text[:_LONGEST], max(0, len(text) - _LONGEST)
+            kind, text = "err" if source.stream == LogStream.LOG_STREAM_STDERR else "out", plain(data)
+            row = time / 1e9, *names[source], kind, text[:_LONGEST], max(0, len(text) - _LONGEST)
             if source.preview:
                 self._previews[source.task_id, source.stream] = row
             else:
@@ -133,14 +133,14 @@ class Names:
 @routes.get("/services/{name}/logs")
 async def service_logs(request: web.Request) -> web.StreamResponse:
     """The log page, for all tasks or one of them; its lines come over a separate stream."""
-    names = Names(request)
+    names, service = Names(request), services.find(request)
+    require(request, browser_session_of(request).rights.read_logs(service.stack), f"read the logs of {service.name}")
 
     async def make() -> Mapping[str, Any]:
         task = request.query.get("task", "")
         name = names.of_task(task)
-        return {"service": services.find(request), **_form_values(request.query), "task": name and task, "name": name}
+        return {"service": service, **_form_values(request.query), "task": name and task, "name": name}
 
-    # No live updates: browsers open only six connections per host, and the log stream already uses one.
     return await show(request, "logs.html", make, live=False)
 
 
@@ -159,8 +159,8 @@ async def logs_by_name(request: web.Request) -> web.StreamResponse:
 def _choices(request: web.Request) -> list[str]:
     """Return the stacks and standalone services to offer when a link names none, as that of a node's problem."""
     views = request.app[VIEWS].services(request.app[CLUSTER].tables)
-    ordered = browser_session_of(request).rights.own_first(views, lambda view: view.stack)
-    return list(dict.fromkeys(view.stack or view.name for view in ordered))[:_MAX_CHOICES]
+    readable = (view for view in views if browser_session_of(request).rights.read_logs(view.stack))
+    return list(dict.fromkeys(view.stack or view.name for view in readable))[:_MAX_CHOICES]
 
 
 def _form_values(query: Mapping[str, str]) -> dict[str, Any]:
@@ -215,7 +215,7 @@ def _subscription(request: web.Request, *, is_live: bool = True) -> tuple[LogSel
 
 @routes.get("/lines")
 async def lines(request: web.Request) -> web.StreamResponse:
-    """Stream log lines as server-sent events.
+    """Stream log lines over a WebSocket.
 
     Query parameters: `service` or `task` is an id, `name` is a stack or service name, `q` is a search text, and `since`
     is a time or a key of _SINCE, which counts back from `until`. A page that reconnects sends `after`. Times are Unix
@@ -223,27 +223,23 @@ async def lines(request: web.Request) -> web.StreamResponse:
     """
     selector, options = _subscription(request)
     reader = Reader(Names(request), options.tail)
-    with open_stream(request) as response:
-        await response.prepare(request)
+
+    async def produce(tell: Tell) -> None:
         following = asyncio.create_task(follow(session_of(request), selector, options, reader))
         following.add_done_callback(lambda _: reader.changed.set())
         try:
-            while True:
-                try:
-                    await asyncio.wait_for(reader.changed.wait(), 15)
-                except TimeoutError:
-                    await response.write(b": here\n\n")
-                    continue
+            is_over = False
+            while not is_over:
+                await reader.changed.wait()
                 # The last lines may arrive while the page is slow to take these.
                 is_over = following.done()
                 reader.is_caught_up |= is_over and not following.exception()
-                await tell(response, "lines", reader.take())
-                if is_over:
-                    await tell(response, *_ending(following))
-                    return response
+                await tell("lines", reader.take())
+            await tell(*_ending(following))
         finally:
             await cancel(following)
-    return response
+
+    return await stream(request, browser_session_of(request).name, produce)
 
 
 def _ending(following: asyncio.Task[None]) -> tuple[str, str]:
@@ -289,7 +285,8 @@ async def download(request: web.Request) -> web.StreamResponse:
     name = selector.service_name or selector.stack or next(iter(selector.task_ids), "")
     if not name:
         raise web.HTTPBadRequest(text="Enter the name of a stack or service.")
-    with open_stream(request) as response:
+    response = web.StreamResponse()
+    with counted_stream(browser_session_of(request).name):
         response.headers["Content-Type"] = "text/plain; charset=utf-8"
         response.headers["Content-Disposition"] = f'attachment; filename="{segment(name)}.log"'
         file = _Download(request, response)

@@ -14,9 +14,9 @@ from flota.client.errors import ClientError, InvalidInput
 from flota.client.images.image_pins import pin
 from flota.client.services import check_update, send_update
 from flota.client.text.formatting import capital
-from flota.dashboard.rendering.actions import done, field_of, reason_of, warner
+from flota.dashboard.rendering.actions import field_of, reason_of, warner
 from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, require, session_of, show
-from flota.dashboard.services.services import find
+from flota.dashboard.services.services import changed, find
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import format_cpus, format_size, parse_cpus, parse_size
 from flota.stacks.editing import stale_digest, written_image
@@ -155,7 +155,7 @@ async def change(request: web.Request) -> web.StreamResponse:
         update = UpdateServiceRequest(spec=spec)
         if found and await field_of(request, "shown") == _digest(found):
             await send_update(session, service, update, warner(request))
-            return await done(request, f"The update of {name} has begun", f"/services/{name}")
+            return await changed(request, name, f"The update of {name} has begun", f"/services/{name}")
         warnings += await check_update(session, service, update)
     except (ClientError, grpc.aio.AioRpcError) as error:
         return await _page(request, stored, form, before=before, error=capital(reason_of(request, error)))

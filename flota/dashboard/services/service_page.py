@@ -12,7 +12,7 @@ from flota.client.logs import last_lines
 from flota.client.text.formatting import seconds_of
 from flota.client.text.rollout import release_facts
 from flota.dashboard.rendering.charts import charts, replica_chart, request_charts
-from flota.dashboard.rendering.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, session_of, show
+from flota.dashboard.rendering.pages import CLUSTER, FIGURES, VIEWS, browser_session_of, links_of, session_of, show
 from flota.dashboard.rendering.problems import problem_list
 from flota.dashboard.rendering.uses import Uses
 from flota.dashboard.services import service_details
@@ -64,7 +64,7 @@ async def service(request: web.Request) -> web.StreamResponse:
         if found.is_scheduled and found.tone == "ok" and not stored.schedule_status.HasField("active"):
             # The job's last run succeeded. Earlier failures appear in the table of runs.
             crash = None
-        if crash is not None and crash.task_id not in lines:
+        if crash is not None and crash.task_id not in lines and links_of(request).logs(found.name):
             with suppress(TimeoutError):
                 async with asyncio.timeout(_TIMEOUT):
                     newest = await last_lines(session_of(request), crash.task_id, _LAST_LINES)

@@ -39,7 +39,7 @@ from flota.specs.services.schedules import FAILURES, all_runs, duration_text, re
 from flota.specs.sort_keys import creation_order
 from flota.specs.stacks.stack_records import RECORD
 from flota.specs.task_states import is_terminal, short_name
-from flota.stacks.plan import differences, plan_update
+from flota.stacks.plan import Step, differences, plan_update
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
     ExplainServiceRequest,
@@ -389,6 +389,13 @@ async def update_findings(request: web.Request, service: Service, update: Update
     return await check_update(session_of(request), service, update) if _may_change(request, service) else []
 
 
+async def changed(request: web.Request, name: str, text: str, back: str = "") -> web.StreamResponse:
+    """Like `done`, for a change of a service's spec. It does not claim an effect on a stopped service."""
+    if not (await lookup.service(session_of(request), name)).spec.stopped:
+        return await done(request, text, back)
+    return await done(request, f"{name} is stopped. The change is saved, and applies when you press “Start”.", back)
+
+
 @routes.post("/services/{name}/scale")
 @routes.post("/services/{name}/scale/check")
 async def scale(request: web.Request) -> web.StreamResponse:
@@ -402,7 +409,7 @@ async def scale(request: web.Request) -> web.StreamResponse:
     warnings += await update_findings(request, service, UpdateServiceRequest(spec=spec))
     await confirm_warnings(request, f"Scale {name} to {wanted}?", "Scale", warnings)
     await set_spec(session_of(request), service, spec, warner(request))
-    return await done(request, f"{name} is scaled to {wanted}")
+    return await changed(request, name, f"{name} is scaled to {wanted}")
 
 
 @routes.post("/services/{name}/{verb:restart|stop|start}")
@@ -436,11 +443,16 @@ async def end_canary(request: web.Request) -> web.StreamResponse:
         await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=service.id))
         return await done(request, f"The update of {name} begins")
     update = UpdateServiceRequest(rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS)
-    await confirm_warnings(
-        request, f"Remove the canary of {name}?", "Abort", await update_findings(request, service, update)
-    )
+    findings = await update_findings(request, service, update)
+    await confirm(request, f"Remove the canary of {name}?", "Abort", findings, [_step_back(request, service)])
     await send_update(session, service, update, warner(request))
     return await done(request, f"{name} keeps its old version")
+
+
+def _step_back(request: web.Request, service: Service) -> Step:
+    """Return the plan of a rollback to the service's previous version."""
+    networks = {id: network.spec.annotations.name for id, network in request.app[CLUSTER].tables.networks.items()}
+    return plan_update(service, service.previous_spec, networks, len(find(request).cells))
 
 
 @routes.post("/services/{name}/rollback")
@@ -459,12 +471,9 @@ async def rollback(request: web.Request) -> web.StreamResponse:
         # The page of revisions has shown the differences.
         await confirm_warnings(request, question, "Roll back", findings)
     else:
-        tables = request.app[CLUSTER].tables
-        networks = {network.id: network.spec.annotations.name for network in tables.networks.values()}
-        step = plan_update(service, service.previous_spec, networks, len(find(request).cells))
-        await confirm(request, question, "Roll back", findings, [step])
+        await confirm(request, question, "Roll back", findings, [_step_back(request, service)])
     await send_update(session, service, update, warner(request))
-    return await done(request, f"{name} goes back to {target}", f"/services/{name}")
+    return await changed(request, name, f"{name} goes back to {target}", f"/services/{name}")
 
 
 @routes.post("/services/{name}/resume")

@@ -132,11 +132,11 @@ async def _deployed(request: web.Request, name: str) -> tuple[Deployed, str]:
     """Return the deployed state of a stack, and the outcome of its newest revision."""
     session = session_of(request)
     existing = await inventory(session, name)
-    if not existing.services:
+    answer = await session.control.GetStack(GetStackRequest(name=name, with_revisions=True, with_source=True))
+    if not (existing.services or answer.revisions):
         return Deployed(), ""
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     existing.all_networks = {network.id: network for network in networks}
-    answer = await session.control.GetStack(GetStackRequest(name=name, with_revisions=True, with_source=True))
     if not answer.revisions:
         return Deployed(existing=existing), ""
     newest = answer.revisions[0]
@@ -164,7 +164,7 @@ async def edit(request: web.Request) -> web.StreamResponse:
     if draft.followed is not None:
         return await _page(request, draft)
     deployed, outcome = await _deployed(request, draft.name)
-    if not deployed.existing.services:
+    if not (deployed.existing.services or deployed.revision.revision):
         raise web.HTTPNotFound(text=f"No stack is called {draft.name}.")
     revision, draft.opened = deployed.revision, _version(deployed)
     if not deployed.source.text or "export" in request.query:

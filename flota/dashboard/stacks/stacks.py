@@ -11,7 +11,7 @@ from flota.client.services import check_removal
 from flota.client.stacks import actions
 from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import find_revision, history, inventory
-from flota.client.stacks.releases import abort_findings, decide, release_of
+from flota.client.stacks.releases import abort_findings, decide, plan_abort, release_of
 from flota.client.stacks.reporting import GroupingReporter, Reporter
 from flota.client.text.formatting import natural, seconds_of
 from flota.dashboard.page_wording import for_page
@@ -195,7 +195,7 @@ async def rollback(request: web.Request) -> web.StreamResponse:
 @routes.post("/stacks/{name}/promote")
 @routes.post("/stacks/{name}/abort")
 async def decide_release(request: web.Request) -> web.StreamResponse:
-    """Promote or abort the stack's release."""
+    """Promote or abort the stack's release. An abort shows its plan first."""
     name, session, aborts = request.match_info["name"], session_of(request), request.path.endswith("/abort")
     require_stack(request, name)
     if aborts and (findings := await abort_findings(session, name)):
@@ -203,6 +203,10 @@ async def decide_release(request: web.Request) -> web.StreamResponse:
         await decide(session, name, Reporter(), aborts=True, detach=True)
         text = f"The release of stack {name} has ended, and nothing was rolled back"
         return await done(request, text, f"/stacks/{segment(name)}", tone="bad")
+    if aborts:
+        await confirm(
+            request, f"Abort the release of stack {name}?", "Abort", (), (await plan_abort(session, name)).steps
+        )
     start_job(request, name, lambda reporter: decide(session, name, reporter, aborts=aborts))
     text = f"The release of stack {name} is being {'aborted' if aborts else 'promoted'}"
     return await done(request, text, f"/stacks/{segment(name)}")

@@ -58,6 +58,7 @@ def closed(request: web.Request, why: str = "", status: int = 401, **more: objec
         "sign_on": bool(cluster.spec.dashboard.sign_on.issuer),
         "next": request.raw_path if request.method == "GET" and request.match_info.route.name is None else "/",
         "why": why,
+        "is_post": request.method == "POST",
         "invited": None,
         "unsent": "",
     }

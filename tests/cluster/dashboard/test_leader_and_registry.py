@@ -75,6 +75,11 @@ def test_the_button_and_the_webhook_use_the_services_login_and_report_a_failing_
         assert re.search(r"Nothing was changed: image \S+ could not be accessed on a registry \(", said), said
         answer = json.loads(admin.request(hook, {}))
         assert (answer["updated"], "could not be accessed" in answer["error"], digest()) == (False, True, first)
+        # The registry hangs: it accepts a connection, and its answers are lost.
+        rule = f"tcp sport {registry.address.partition(':')[2]} tcp flags psh drop"
+        nft(f"flush chain inet wall input; add rule inet wall input {rule}")
+        answer = json.loads(admin.request(hook, {}))
+        assert (answer["updated"], "could not be accessed" in answer["error"], digest()) == (False, True, first)
         nft("delete table inet wall")
         assert "web is updated to the newest image" in admin.press("/services/web", "Update image")
         assert digest() == second

@@ -43,6 +43,33 @@ def test_the_log_page_says_what_it_has_found_and_what_it_leaves_out(daemon: Daem
         assert page.errors == []
 
 
+def test_open_tabs_and_the_back_button_leave_every_page_reachable(daemon: Daemon) -> None:
+    with dashboard(daemon.host) as link, chromium() as browser:
+        page = new_page(browser, link.partition("/enter")[0])
+        page.goto(link)
+        daemon.logs.answers = [[batch("one")] for _ in range(6)]
+        # The tabs of a headless browser are all visible, as windows side by side are.
+        for _ in range(6):
+            tab = page.context.new_page()
+            tab.goto("/logs?name=web")
+            expect(tab.locator("#lines li > span")).to_have_text(["one"], timeout=TIMEOUT)
+        page.goto("/nodes/m1")
+        page.get_by_role("button", name="Drain").click()
+        page.wait_for_selector("#question")
+        page.get_by_role("button", name="Drain").click()
+        expect(page.locator("#notes")).to_contain_text("m1 is drained", timeout=TIMEOUT)
+        page.go_back()
+        expect(page.locator("h1")).to_contain_text("m1")
+        assert page.errors == []
+
+        page.goto("/new-stack?name=shop")
+        page.context.clear_cookies()
+        page.get_by_role("button", name="Show the plan").click()
+        expect(page.get_by_label("Your text, to copy")).to_be_visible(timeout=TIMEOUT)
+        page.goto("/nodes")
+        assert page.go_back().request.method == "GET"
+
+
 def search_without_a_match(page: Page, daemon: Daemon) -> None:
     lost = SubscribeLogsMessage(warnings=["node w1 is down"], progress={"warnings": ["node w1 is down"]})
     daemon.logs.answers = [[batch(*"x" * 100)], [lost], [lost, SubscribeLogsMessage(progress={"caught_up": True})]]

@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import pytest
@@ -81,6 +82,12 @@ class Site:
                 break
             assert time.monotonic() < deadline, page
         return page
+
+    async def events(self, path: str) -> AsyncIterator[tuple[str, Any]]:
+        """Open the stream of a page or a log, and yield its events with their data."""
+        async with self.client.ws_connect(self.url(path)) as socket:
+            async for message in socket:
+                yield tuple(message.json())
 
     async def post(self, path: str, **fields: str) -> str:
         """Submit a form and return the resulting page."""

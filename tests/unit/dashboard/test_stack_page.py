@@ -50,12 +50,43 @@ async def test_a_held_release_is_aborted_or_promoted(site: Site, button, image, 
     canary = "{routes: ['gated.test,plain'], canary: '10%:1s'}"
     await site.deploy(file("old", options=canary))
     await site.deploy(file("new", options=canary), fails=True)
-    await site.press("/stacks/shop", button)
+    page = await site.press("/stacks/shop", button)
+    if button == "Abort":
+        await site.confirm(page)
     await site.server.app[JOBS].of("stack shop").task
     assert site.daemon.cluster.service("shop_web").spec.task.container.image.startswith(image)
     assert site.daemon.cluster.store.stacks.by_name("shop").release.state == Release.State.Value(f"STATE_{state}")
     # The leader updates its list of problems, which has such a button too, a moment later.
     await site.shows("/stacks/shop", "(?s)\\A(?!.*/promote)")
+
+
+async def test_an_abort_shows_what_it_restores_and_removes_before_it_does(site: Site):
+    await site.deploy(file("web"))
+    await site.deploy(file("crash") + file("cache").removeprefix("services:\n").replace("web:", "cache:"), fails=True)
+    store = site.daemon.cluster.store
+    question = await site.press("/stacks/shop", "Abort")
+    assert re.findall(r'<span class="quiet">(\w+) service</span> (\w+)', question) in (
+        [("change", "shop_web"), ("remove", "shop_cache")],
+        [("remove", "shop_cache"), ("change", "shop_web")],
+    )
+    assert re.search("<del>crash.*<ins>web", question)
+    assert (store.stacks.by_name("shop").release.state, len(store.services)) == (Release.STATE_HELD, 2)
+    assert "abort" not in await site.get("/audit")
+    await site.confirm(question)
+    await site.server.app[JOBS].of("stack shop").task
+    assert [service.spec.task.container.image[:3] for service in store.services] == ["web"]
+
+
+async def test_the_file_of_a_stack_without_services_is_deployed_again(site: Site):
+    text = "# the only one\n" + file("web")
+    await site.deploy(text)
+    await site.post("/services/shop_web/remove", name="shop_web")
+    await site.until(lambda: not site.cluster.tables.services)
+    assert 'href="/stacks/shop/edit"' in await site.get("/stacks/shop")
+    assert "# the only one" in await site.get("/stacks/shop/edit")
+    await site.deploy(text)
+    assert site.daemon.cluster.service("shop_web")
+    await site.get("/stacks/blog/edit", 404)
 
 
 async def test_a_followed_stack_is_synced_and_shows_a_failed_commit_beside_the_running_one(site: Site):

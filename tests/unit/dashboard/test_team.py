@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import grpc
 import pytest
+from aiohttp import WSServerHandshakeError
 from joserfc import jwt
 from joserfc.errors import JoseError
 from joserfc.jwk import ECKey, KeySet
@@ -17,7 +18,7 @@ from flota.client import services
 from flota.client.errors import NotConverged, Refused
 from flota.dashboard.access.authentication import SESSION_COOKIE
 from flota.dashboard.access.sign_on import verified
-from flota.dashboard.rendering import pages
+from flota.dashboard.rendering import streams
 from flota.dashboard.rendering.actions import JOBS, Job, own_path
 from flota.manager.access import audit
 from flota.manager.clocks.clock import SystemClock
@@ -217,17 +218,20 @@ async def test_a_stack_name_cannot_redirect_a_form_by_path_traversal(routed: Sit
 
 
 async def test_one_user_cannot_take_all_streams(routed: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "_MAX_OF_USER", 1)
-    async with AsyncExitStack() as streams:
+    monkeypatch.setattr(streams, "_MAX_OF_USER", 1)
+    async with AsyncExitStack() as opened:
 
         async def follow() -> int:
-            asked = routed.client.get(routed.url("/nodes"), headers={"Accept": "text/event-stream"})
-            return (await streams.enter_async_context(asked)).status
+            try:
+                await opened.enter_async_context(routed.client.ws_connect(routed.url("/nodes")))
+            except WSServerHandshakeError as refusal:
+                return refusal.status
+            return 101
 
         await log_in(routed, "vera", "viewer")
-        assert [await follow(), await follow()] == [200, 429]
+        assert [await follow(), await follow()] == [101, 429]
         await log_in(routed, "ada", "admin")
-        assert await follow() == 200
+        assert await follow() == 101
 
 
 async def test_the_dashboard_route_reserves_its_port_and_the_ingress_network(routed: Site) -> None:
@@ -249,8 +253,8 @@ async def test_an_admin_manages_users_and_searches_the_audit_log(routed: Site) -
     records = [AuditRecord(who="user ben", call="RemoveNode", error="no"), AuditRecord(who="root", call="UpdateNode")]
     records[1].at.seconds = 1
     routed.daemon.run(routed.daemon.cluster.store.update(lambda tx: audit.write(tx, records)))
-    for query, calls in (("q=node", "UpdateNode RemoveNode"), ("user=ben", "RemoveNode"), ("refused=1", "RemoveNode")):
-        assert re.findall(r'<p title="(\w+)', await routed.get(f"/audit?{query}")) == calls.split()
+    for query, verbs in (("q=node", "updated remove"), ("user=ben", "remove"), ("refused=1", "remove")):
+        assert re.findall(r"(\w+) node\.</p>", await routed.get(f"/audit?{query}")) == verbs.split()
     assert "ben tried to remove node." in await routed.get("/audit?q=tried+remove")
 
 

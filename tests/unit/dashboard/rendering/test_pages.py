@@ -1,7 +1,6 @@
 """The dashboard's pages and forms, tested without a browser."""
 
 import asyncio
-import json
 import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -57,8 +56,10 @@ async def test_scale_restart_stop_start(site: Site) -> None:
     assert "web is stopped" in await site.press("/services/web", "Stop")
     await site.until(lambda: site.running("web") == 0)
     assert "Stopped" in await site.get("/services/web")
+    page = await site.press("/services/web", "Scale", replicas="3")
+    assert ("web is stopped. The change is saved" in page, "is scaled" in page) == (True, False)
     await site.press("/services/web", "Start")
-    await site.until(lambda: site.running("web") == 4)
+    await site.until(lambda: site.running("web") == 3)
 
 
 async def test_scaling_to_the_current_count_does_not_resume_a_failed_update(site: Site) -> None:
@@ -211,11 +212,8 @@ async def test_logs_are_text_and_can_be_searched(site: Site) -> None:
     lines = [b"\x1b[31m<b>red</b>\x1b[0m\n"]
     messages = [LogMessage(context=context, stream=LogStream.LOG_STREAM_STDOUT, data=line) for line in lines]
     site.daemon.logs.answers = [[SubscribeLogsMessage(messages=messages)]]
-    async with site.client.get(site.url(f"/lines?service={task.service_id}&q=RED")) as answer:
-        async for raw in answer.content:
-            if raw.startswith(b"data:"):
-                told = json.loads(raw[5:])
-                break
+    async with aclosing(log_events(site, f"service={task.service_id}&q=RED")) as events:
+        told = await anext(events)
     assert [line[4] for line in told["lines"]] == ["<b>red</b>"]
     asked = site.daemon.logs.requests[0]
     assert (asked.options.text, asked.options.archived, asked.selector.service_name) == ("RED", True, "web")
@@ -223,10 +221,9 @@ async def test_logs_are_text_and_can_be_searched(site: Site) -> None:
 
 
 async def log_events(site: Site, query: str) -> AsyncIterator[dict]:
-    async with asyncio.timeout(30), site.client.get(site.url(f"/lines?{query}")) as answer:
-        async for raw in answer.content:
-            if raw.startswith(b"data:"):
-                yield json.loads(raw[5:])
+    async with asyncio.timeout(30), aclosing(site.events(f"/lines?{query}")) as events:
+        async for _, data in events:
+            yield data
 
 
 async def test_the_page_its_download_and_the_command_search_alike(site: Site) -> None:
@@ -283,8 +280,8 @@ async def test_logs_of_a_removed_service_are_found_by_name(site: Site) -> None:
     assert 'value="gone"' in await site.get("/logs?name=gone")
     line = LogMessage(context=LogContext(task_id="t1", service_name="gone", slot=2), data=b"cause\n")
     site.daemon.logs.answers = [[SubscribeLogsMessage(messages=[line], warnings=["node w1 is down"])]]
-    async with site.client.get(site.url("/lines?name=gone")) as answer:
-        told = await anext(json.loads(raw[5:]) async for raw in answer.content if raw.startswith(b"data:"))
+    async with aclosing(log_events(site, "name=gone")) as events:
+        told = await anext(events)
     assert (told["lines"][0][1], told["lines"][0][4], told["notes"]) == ("gone.2", "cause", ["node w1 is down"])
     assert site.daemon.logs.requests[0].selector.stack == "gone"
 
@@ -310,13 +307,10 @@ async def test_a_downloaded_log_has_whole_lines_and_says_what_is_missing(site: S
 
 async def test_the_event_stream_sends_the_page_and_then_updates(site: Site) -> None:
     await site.create("web")
-    async with site.client.get(site.url("/services/web"), headers={"Accept": "text/event-stream"}) as answer:
+    async with aclosing(site.events("/services/web")) as events:
 
         async def next_parts() -> dict[str, str]:
-            async for raw in answer.content:
-                if raw.startswith(b"data:"):
-                    return json.loads(raw[5:])
-            raise AssertionError("the stream ended")
+            return (await anext(events))[1]
 
         assert set(await next_parts()) == {""}
         await site.cluster.session.control.UpdateNode(_paused(site))
@@ -329,16 +323,15 @@ async def test_the_event_stream_sends_the_page_and_then_updates(site: Site) -> N
 async def test_the_event_stream_does_not_resend_an_unchanged_page(site: Site) -> None:
     await site.create("web")
 
-    async def first_word(path: str) -> bytes:
+    async def first_event(path: str) -> tuple:
         page = re.findall(r'data-live="([^"]+)"', await site.get(path))[0]
-        async with site.client.get(site.url(f"{path}?page={page}"), headers={"Accept": "text/event-stream"}) as answer:
-            lines = [await answer.content.readline() for _ in range(3)]
-            return lines[-1]
+        async with aclosing(site.events(f"{path}?page={page}")) as events:
+            return await anext(events)
 
     for path in ("/", "/services", "/services/web", "/nodes/w1", "/stacks"):
         async with asyncio.timeout(10):
             # Events of the new tasks may arrive between the page request and the stream request.
-            while await first_word(path) != b": here\n":
+            while await first_event(path) != ("live", {}):
                 pass
 
 
@@ -365,10 +358,10 @@ async def test_pages_wait_for_the_first_cluster_state_or_return_503(
 
 async def test_a_live_page_is_notified_when_the_managers_are_unreachable(site: Site) -> None:
     await site.create("web")
-    async with site.client.get(site.url("/services/web/placement"), headers={"Accept": "text/event-stream"}) as answer:
+    async with aclosing(site.events("/services/web/placement")) as events:
+        await anext(events)
         await asyncio.to_thread(site.daemon.run, site.daemon._server.stop(0))
-        while (line := await answer.content.readline()) != b"event: unanswered\n":
-            assert line, "the stream has ended"
+        await anext(event async for event, _ in events if event == "unanswered")
 
 
 async def test_pages_show_the_last_known_state_when_the_managers_are_unreachable(site: Site) -> None:

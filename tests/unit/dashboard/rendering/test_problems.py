@@ -111,7 +111,7 @@ async def test_remedies_are_offered_by_role_and_stack(routed: Site, report):
         await log_in(routed, *user)
         page = await routed.get("/")
         assert set(Forms(page).by_button) == buttons
-        assert 'href="/services/shop_web/logs"' in page
+        assert ('href="/services/shop_web/logs"' in page) == (user[0] != "bea")
 
 
 @pytest.mark.slow

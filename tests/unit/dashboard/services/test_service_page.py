@@ -3,7 +3,6 @@
 import asyncio
 import re
 
-import aiohttp
 import pytest
 
 from flota.client import services
@@ -94,7 +93,11 @@ async def test_promote_and_abort_apply_only_to_the_canary_that_was_shown(site: S
     first = await shown("web:2")
     await shown("web:3")
     assert "web has another canary by now" in await site.post(f"/services/web/{verb}", attempt=first)
-    assert said in await site.press("/services/web", f"{verb.capitalize()} the canary")
+    page = await site.press("/services/web", f"{verb.capitalize()} the canary")
+    if verb == "abort":
+        assert "<del>web:3</del>" in page
+        page = await site.confirm(page)
+    assert said in page
 
 
 async def test_a_secret_of_the_previous_spec_is_in_use_during_a_canary(site: Site) -> None:
@@ -153,11 +156,11 @@ async def test_a_secret_that_a_label_names_is_neither_rotated_nor_offered_for_re
 
 
 async def test_logging_out_closes_open_event_streams(site: Site) -> None:
-    async with site.client.get(site.url("/nodes"), headers={"Accept": "text/event-stream"}) as stream:
-        await stream.content.readline()
+    async with asyncio.timeout(30), site.client.ws_connect(site.url("/nodes")) as socket:
+        await socket.receive_json()
         await site.post("/leave")
-        with pytest.raises(aiohttp.ClientPayloadError):
-            await asyncio.wait_for(stream.read(), 10)
+        async for _ in socket:
+            pass
 
 
 async def test_table_cells_have_labels_for_the_mobile_layout(site: Site) -> None:
