@@ -6,8 +6,9 @@ from typing import NamedTuple
 from aiohttp import web
 
 from flota.dashboard.page_wording import for_page
+from flota.dashboard.rendering.links import Links
 from flota.dashboard.rendering.page_output import for_user
-from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, segment
+from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, links_of, segment
 from flota.dashboard.rendering.remedies import Remedy, fix_in_words, remedies
 from flota.dashboard.state.tones import tone_of
 from flota.specs.messages.diagnostics import read_field
@@ -59,16 +60,19 @@ def visible_problems(request: web.Request) -> list[Problem]:
 
 def problem_list(request: web.Request, matches: Callable[[Problem], bool], shown_errors: str = "") -> ProblemList:
     """List the matching problems, with their causes and consequences, but without repeating `shown_errors`."""
+    links = links_of(request)
 
     def row(problem: Problem, *consequences: Problem) -> ProblemRow:
+        # The list of problems may be a moment older than the removal of a service.
+        is_gone = problem.kind == "service" and not links.service(problem.name)
         return ProblemRow(
             problem,
             _text_of(problem, shown_errors),
-            link_of(problem) if browser_session_of(request).rights.admin or kind_of(problem) not in _FOR_ADMINS else "",
+            link_of(problem, links, is_admin=browser_session_of(request).rights.admin),
             tone_of([problem], "off"),
             "waiting" if is_expected(problem) else severity_word(problem),
             fix_in_words(problem, request.app[CLUSTER], browser_session_of(request).rights, request.path),
-            remedies(problem, request.app[CLUSTER], browser_session_of(request).rights),
+            [] if is_gone else remedies(problem, request.app[CLUSTER], browser_session_of(request).rights),
             [row(consequence) for consequence in consequences],
         )
 
@@ -108,9 +112,13 @@ def kind_of(problem: Problem) -> str:
     return problem.kind
 
 
-def link_of(problem: Problem) -> str:
-    """Return the page of the problem's object, which lists the problem too."""
-    kind = kind_of(problem)
-    if kind in ("service", "node", "stack") and not problem.name.startswith("("):
-        return f"/{kind}s/{segment(problem.name)}"
-    return _LIST_PAGES.get(kind, "")
+def link_of(problem: Problem, links: Links, *, is_admin: bool) -> str:
+    """Return the page of the problem's object, which lists the problem too. Empty if the user cannot open it."""
+    match kind := kind_of(problem):
+        case "service":
+            return links.service(problem.name)
+        case "node":
+            return links.node(problem.name)
+        case "stack":
+            return "" if problem.name.startswith("(") else f"/stacks/{segment(problem.name)}"
+    return _LIST_PAGES.get(kind, "") if is_admin or kind not in _FOR_ADMINS else ""
