@@ -83,6 +83,8 @@ def _serves(addresses: list[str], name: str, value: str) -> bool | None:
     """Whether the server at these addresses has the record. None if it does not answer."""
     resolver = copy.copy(dns.resolver.get_default_resolver())
     resolver.nameservers = addresses
+    # Addresses that do not answer, such as those of a filtered IPv6, must leave time for the others.
+    resolver.lifetime = max(resolver.lifetime, resolver.timeout * len(addresses))
     resolver.set_flags(dns.flags.Flag(0))
     try:
         found = resolver.resolve(f"{name}.", "TXT", raise_on_no_answer=False)

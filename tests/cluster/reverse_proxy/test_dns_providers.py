@@ -103,7 +103,8 @@ async def test_a_record_that_is_not_served_is_not_validated_and_any_leader_remov
 
 async def test_the_cname_of_a_wildcard_is_not_followed_and_a_name_keeps_its_own_certificate(server, names):
     names.change("add", WILDCARD, 1, "CNAME", "nodes.example.org.")
-    leader = await leader_with(server, "ddns", ddns(), WILDCARD, NAME)
+    # dnssec-keygen writes a long key with a space.
+    leader = await leader_with(server, "ddns", ddns(f"{KEY[:20]} {KEY[20:]}"), WILDCARD, NAME)
     await leader.add("own", certificate_for(NAME), {PURPOSE: CERTIFICATE})
     await leader.settle()
     assert leader.problems == {}
@@ -117,8 +118,10 @@ async def test_the_cname_of_a_wildcard_is_not_followed_and_a_name_keeps_its_own_
         (ddns(KEY.swapcase()), WILDCARD, "didn't like the signature"),
         (ddns(), "*.example.org", "the server answers REFUSED"),
         (b"TOKEN=a", WILDCARD, "sets any of LEXICON_DDNS_AUTH_TOKEN, LEXICON_DDNS_DDNS_SERVER"),
+        (ddns().replace(b"127.0.0.1", b"ns.test"), WILDCARD, "LEXICON_DDNS_DDNS_SERVER must be an IP address"),
+        (ddns().replace(b"hmac-sha256:flota:", b""), WILDCARD, "AUTH_TOKEN must be ALGORITHM:KEY_NAME:KEY"),
     ],
-    ids=["key", "zone", "variables"],
+    ids=["key", "zone", "variables", "server", "token"],
 )
 async def test_a_refused_update_names_its_cause_and_its_removal_ends_after_a_day(server, credentials, host, why):
     leader = await leader_with(server, "ddns", credentials, host)
