@@ -1,8 +1,8 @@
 """Keeps a service that a deploy adds from writing to the storage of a service that the file has lost. Pure.
 
 A renamed database would otherwise run twice on one directory. Docker's client sends a file one service at a time, in
-any order, so without --prune the leader cannot know what it lacks. There a second copy of a program is refused once.
-Any other new service is stored, and waits for the other one.
+any order, so without --prune the leader cannot know what it lacks. There the new service is stored, and waits for the
+other one.
 """
 
 from collections.abc import Collection, Iterable
@@ -46,9 +46,7 @@ def _overlap(one: str, other: str) -> bool:
 class LostWriters:
     """The services that a file has lost, indexed by their storage, so that a whole stack is judged in linear time."""
 
-    def __init__(self, services: Iterable[Service] = (), *, is_certain: bool = True) -> None:
-        """Without `is_certain`, Docker's client has merely not sent the services yet."""
-        self.is_certain = is_certain
+    def __init__(self, services: Iterable[Service] = ()) -> None:
         self._services = [service for service in services if not service.spec.stopped]
         # The position of the first service that writes to a path, and of the first that writes below it.
         self._at: dict[PurePosixPath, int] = {}

@@ -71,8 +71,6 @@ class Backend:
         self.image_warnings = ImageWarnings()
         # For each stack that Docker's client has begun to deploy: the services that its file is known to have.
         self.deployed_services: dict[str, set[str]] = {}
-        # The new services that have been refused for a former writer, and not sent again since.
-        self.refused_writers: set[str] = set()
         self._kept: set[asyncio.Task[None]] = set()
 
     @cached_property

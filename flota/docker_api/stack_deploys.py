@@ -3,16 +3,12 @@
 import asyncio
 from collections.abc import Collection
 
-import grpc
-
 from flota.base.wall_time import wall_time
 from flota.docker_api import deploy_progress
 from flota.docker_api.http import BACKEND, Call
 from flota.docker_api.translation.fields import Fields
-from flota.rpc.errors import reason_of
 from flota.specs.access.ownership import SHARED, STACK
 from flota.specs.access.sharing import shared_with
-from flota.specs.messages.error_reasons import Reason
 from flota.specs.stacks.stack_records import RECORD
 from flota.specs.versions import File, full_name, kind_of, owner_of
 from flota.specs.volumes.volume_labels import external_volumes
@@ -84,18 +80,10 @@ def note_sharing(call: Call, asked: Annotations) -> None:
 
 
 async def create(call: Call, given: Fields, request: CreateServiceRequest) -> CreateServiceResponse:
-    """Create a service. If a deploy is refused for a former writer, which its file may have, its repetition is not."""
-    name, refused = request.spec.annotations.name, call.request.app[BACKEND].refused_writers
+    """Create a service, and tell the leader which others its deploy is known to have."""
     request.deployed_services[:] = note_deployed(call, request.spec)
-    request.awaits_former_writer = name in refused or not _is_deploy(call, given, request.spec)
-    refused.discard(name)
-    try:
-        await check_external_volumes(call, given, request, ServiceSpec())
-        return await call.backend.control.CreateService(request)
-    except grpc.aio.AioRpcError as error:
-        if reason_of(error) is Reason.FORMER_WRITER:
-            refused.add(name)
-        raise
+    await check_external_volumes(call, given, request, ServiceSpec())
+    return await call.backend.control.CreateService(request)
 
 
 def note_deployed(call: Call, spec: ServiceSpec) -> list[str]:

@@ -252,12 +252,7 @@ def create_as_requested(
     tx: Transaction, op: Operation, request: CreateServiceRequest, spec: ServiceSpec, id: str = ""
 ) -> Service:
     """Carry out a CreateService request, whose checked spec is `spec`."""
-    origin = Origin(
-        intent_of(tx, request),
-        request.as_given,
-        deployed=request.deployed_services,
-        awaits_former_writer=request.awaits_former_writer,
-    )
+    origin = Origin(intent_of(tx, request), request.as_given, deployed=request.deployed_services)
     return services.create_service(tx, op, spec, id, origin)
 
 

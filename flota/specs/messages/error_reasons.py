@@ -20,7 +20,6 @@ class Reason(StrEnum):
     NAME_TAKEN = "name-taken"
     JOB_MODE_FIXED = "job-mode-fixed"
     # A new service would write to the storage of one that its file seems to have lost.
-    FORMER_WRITER = "former-writer"
     ATTACHMENT_REFUSED = "attachment-refused"
     PROGRAM_NOT_FOUND = "program-not-found"
     PROGRAM_NOT_EXECUTABLE = "program-not-executable"

@@ -27,5 +27,5 @@ def bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
     for lost in filter(None, map(tables.services.get, service.undeclared_writers)):
         if service.id not in lost.declared_with and (storage := common_storage(service, lost)):
             name = lost.spec.annotations.name
-            obstacle = "that service writes to it, and the file has lost it: " + ways_out(name)
+            obstacle = f"service {name} writes to it, and no deploy has sent both: " + ways_out(name)
             yield Binding(storage, (), (f"the node of {name}",), obstacle=obstacle)

@@ -91,7 +91,6 @@ RULES = (
     Rule(SERVICE, storage.volume_options,      EDIT      | DEPLOY | DOCKER             | GATED | OF_STACK),
     Rule(SERVICE, storage.kept_files,          EDIT      | DEPLOY | DOCKER),
 
-    Rule(WRITE,   storage.lost_writers,                             DOCKER),
     Rule(WRITE,   services.quota,              USER_EDIT          | DOCKER | MIGRATION),
 
     Rule(RESULT,  storage.split_volumes,       USER_EDIT | DEPLOY | DOCKER),

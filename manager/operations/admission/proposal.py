@@ -58,8 +58,6 @@ class Origin:
     explicit_monitors: Collection[str] = ()
     # The names of the services that the deploy's file is known to have.
     deployed: Collection[str] = ()
-    # A second copy of a service that is not among `deployed` waits for that one, instead of being refused.
-    awaits_former_writer: bool = False
     # The spec has run before, so its release command does not run again, and it waits for no job.
     has_passed: bool = False
     # The running commit of a followed stack overwrites changes by hand.

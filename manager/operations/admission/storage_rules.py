@@ -23,15 +23,12 @@ from flota.manager.operations.admission.proposal import (
 from flota.manager.operations.admission.volumes import check_volume_options
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.findings import Finding, Severity
-from flota.specs.messages.error_reasons import Reason
 from flota.specs.volumes.claims import claims_of
 from flota.stacks.orphaned_data import OrphanedData, orphaned_data
 from flota.stacks.records import CONVERGED
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
-
-_ANY_ORDER = "if the file has both, repeat the deploy: Docker's client sends them in any order"
 
 
 @whole
@@ -60,11 +57,8 @@ def pruned_files(proposal: Proposal, service: Service) -> None:
 @each_written
 def lost_writers(proposal: Proposal, before: Service | None, after: Service) -> None:
     """Refuse a new service that would write to the storage of one that the file has lost."""
-    if before is not None or not (why := proposal.lost.refusal(after)):
-        return
-    if proposal.lost.is_certain:
+    if before is None and (why := proposal.lost.refusal(after)):
         raise ServiceRefused.of(after, why)
-    raise FailedPrecondition(why + f" ({_ANY_ORDER})", reason=Reason.FORMER_WRITER)
 
 
 @whole

@@ -55,8 +55,7 @@ from flota.specs.services.service_tasks import (
     is_scheduled,
 )
 from flota.specs.task_states import REPLICAS
-from flota.stacks.lost_writers import LostWriters, common_storage, undeclared
-from flota.stacks.successors import runs_same_program
+from flota.stacks.lost_writers import common_storage, undeclared
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import ReleaseConfig
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
@@ -108,8 +107,7 @@ def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = 
         gate_status.close(service)
     _note_follower(tx, op, service, None)
     tx.create(service)
-    copies = (one for one in unsent if not origin.awaits_former_writer and runs_same_program(service.spec, one.spec))
-    admit(Stage.WRITE, Proposal(tx, op, origin, [Change(None, service)], lost=LostWriters(copies, is_certain=False)))
+    admit(Stage.WRITE, Proposal(tx, op, origin, [Change(None, service)]))
     record(tx, service, "created", op.now())
     return service
 

@@ -688,8 +688,12 @@ class CreateServiceRequest(_message.Message):
     """From Docker's API: Service.as_given."""
     defers_ports: _builtins.bool
     """The service replaces one of Docker's, so its replicas keep their directories. If it is stopped: Service.defers_ports."""
-    awaits_former_writer: _builtins.bool
-    """The deploy is repeated after a refusal for a former writer, which its file may have. The service waits for that one."""
+    @_builtins.property
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def awaits_former_writer(self) -> _builtins.bool: ...
+    @awaits_former_writer.setter
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def awaits_former_writer(self, value: _builtins.bool) -> None: ...
     @_builtins.property
     @_deprecated("""This field has been marked as deprecated using proto field options.""")
     def goes_back(self) -> _builtins.bool: ...

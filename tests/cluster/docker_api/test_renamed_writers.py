@@ -24,7 +24,7 @@ def test_a_new_writer_waits_until_the_other_one_is_declared_or_pruned(swarm, cli
         return " ".join(sorted(line.partition(".")[0].partition("_")[2] for line in lines if " Running" in line))
 
     def waits(name):
-        return "the file has lost it" in node.flota("service", "ps", "--no-trunc", f"renamed_{name}")
+        return "no deploy has sent both" in node.flota("service", "ps", "--no-trunc", f"renamed_{name}")
 
     deploy("app db")
     wait_until(lambda: running() == "app db", "both run", 60)

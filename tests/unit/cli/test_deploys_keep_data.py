@@ -95,14 +95,13 @@ def test_a_removal_deletes_the_files_and_flota_names_them(swarm, send, flota, do
 
 
 @pytest.mark.parametrize("client", ["docker"])
-def test_a_renamed_writer_is_refused_once_and_then_waits(swarm, send, flota):
+def test_a_renamed_writer_waits_and_says_for_what(swarm, send, flota):
     send(f"db: {WRITER}")
     assert flota("service", "update", "-d", "--lost-after", "1m", "shop_db").status == 0
-    refused = send(f"pg: {WRITER}")
-    assert (refused.status, names(swarm)) == (1, ["db"])
-    assert all(words in refused.err for words in ("volume shop_data", "--prune", "declare both"))
     assert send(f"pg: {WRITER}").status == 0
-    assert swarm.cluster.service("shop_pg").undeclared_writers
+    (wait,) = lost_writers.bindings(Task(service_id=swarm.cluster.service("shop_pg").id), swarm.cluster.store)
+    assert wait.what == "shop_data"
+    assert all(words in str(wait.obstacle) for words in ("service shop_db", "--prune", "declare both"))
     assert (send(f"pg: {WRITER}", "--prune").status, names(swarm)) == (0, ["pg"])
     assert swarm.cluster.service("shop_pg").spec.lost_after.duration.seconds == 60
 
@@ -114,8 +113,7 @@ def test_only_a_file_with_both_writers_ends_the_wait(swarm, send, docker, tmp_pa
 
     send(f"db: {WRITER}")
     renamed = write(tmp_path, f"version: '3.8'\nservices: {{pg: {WRITER}}}\nvolumes: {{data: }}")
-    for status in (1, 0):
-        assert docker("stack", "deploy", "-c", str(renamed), "--resolve-image", "never", "shop").status == status
+    assert docker("stack", "deploy", "-c", str(renamed), "--resolve-image", "never", "shop").status == 0
     for name in ("db", "pg"):
         assert (send(f"{name}: {WRITER}").status, waits()) == (0, True)
     assert (send(f"db: {WRITER}, pg: {WRITER}").status, waits()) == (0, False)
@@ -150,8 +148,11 @@ def test_a_client_that_waits_for_its_services_shows_what_its_file_has_lost(swarm
 def test_writers_that_the_file_has_are_accepted_in_any_order(swarm, send):
     services = f"db: {WRITER}, twin: {WRITER}"
     assert send(services).status == 0
-    services += ", dump: {image: db, command: dump, volumes: ['data:/data']}"
-    assert send(services).status == 0
+    for name in ("mail", "exports", "search"):
+        services += f", {name}: {WRITER}"
+        assert send(services).status == 0
+        task = Task(service_id=swarm.cluster.service(f"shop_{name}").id)
+        assert not any(lost_writers.bindings(task, swarm.cluster.store))
     assert send(f"{services}, third: {WRITER}", "--prune").status == 0
     assert not swarm.cluster.service("shop_third").undeclared_writers
 

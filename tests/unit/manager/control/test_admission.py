@@ -192,7 +192,7 @@ SHARED = "rights registry cycle port route"
     [
         ("edit", f"size valid templates {SHARED} quota split"),
         ("dry_run", f"size valid templates {SHARED} quota split"),
-        ("docker", f"size valid templates {SHARED} writer quota split external"),
+        ("docker", f"size valid templates {SHARED} quota split external"),
         ("migration", f"size valid templates {SHARED} quota"),
         ("deploy", f"valid external writer size templates {SHARED} split quota"),
         ("plan", f"valid external writer size templates {SHARED} split quota"),
@@ -264,7 +264,6 @@ async def recorded_refusals(swarm, monkeypatch):
         ("button", "quota", "shop_web", "user ben: UpdateService shop_web"),
         ("button", "split", "shop_new", "user ben: CreateService shop_new"),
         ("docker", "external", "shop_web", "user ben: UpdateService shop_web"),
-        ("docker", "writer", "shop_new", "user ben: CreateService shop_new"),
         ("deploy_button", "quota", "shop_web", "user ben: ApplyStack shop"),
         ("deploy_button", "writer", "shop_new", "user ben: ApplyStack shop"),
         *(
@@ -292,9 +291,7 @@ async def test_a_refused_attempt_has_one_record_and_a_preview_has_none(
 @pytest.mark.parametrize("file", [["shop_new"], ["shop_new", "shop_db"]])
 async def test_dockers_waiting_service_is_judged_with_its_whole_file(callers, monkeypatch, file):
     act_as(callers.swarm, "ben")
-    await callers.edit(
-        of_shop("shop_new", FAULTS["writer"][0]), deployed_services=["shop_new"], awaits_former_writer=True
-    )
+    await callers.edit(of_shop("shop_new", FAULTS["writer"][0]), deployed_services=["shop_new"])
     id = callers.swarm.cluster.service("shop_new").id
     request = api.CheckChangesRequest(waiting_service_id=id, deployed_services=file, is_attempt=True)
     await asyncio.gather(callers.control.CheckChanges(request, None), return_exceptions=True)

@@ -32,7 +32,7 @@ def as_given(body, asked, stored=None):
 async def test_only_a_deploy_declares_the_former_writer(swarm, body, waits):
     former, renamed = writer("s_db"), writer("s_postgres")
     await swarm.do("", create_as_requested, CreateServiceRequest(as_given=as_given(DEPLOY, former)), former)
-    request = CreateServiceRequest(deployed_services=["s_postgres"], awaits_former_writer=True)
+    request = CreateServiceRequest(deployed_services=["s_postgres"])
     added, stored = await swarm.do("", create_as_requested, request, renamed), swarm.cluster.service("s_db")
     former.annotations.labels["note"] = "x"
     update = UpdateServiceRequest(service_id="s_db", spec=former, version=stored.meta.version)
