@@ -7,11 +7,12 @@ from contextlib import asynccontextmanager, suppress
 import structlog
 
 from flota.base.background import cancel
-from flota.specs.task_states import is_release, is_replica
+from flota.specs.task_states import is_replica
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import ContainerError
 from flota.worker.tasks.dependencies import Files
-from flota.worker.tasks.state_machine import COMPLETE, FAILED, Outcome
+from flota.worker.volumes.saved import labels_for, name_for
 
 _log = structlog.get_logger("tasks")
 # Seconds between checks. The interval doubles, because a check may read the status of every file.
@@ -53,26 +54,21 @@ async def save_writes(task: Task, files: Files) -> None:
             _log.error("cannot save a task's writes", task=task.id, mount=mount.target, reason=str(error))
 
 
-async def unless_files_are_lost(outcome: Outcome, task: Task, files: Files) -> Outcome:
-    """Return the outcome of a command, or a failure if it has succeeded but left files in place of a volume."""
-    for index, volume in sorted(task.left_out_volumes.items()) if outcome.state == COMPLETE else ():
+async def save_left_files(task: Task, status: TaskStatus, files: Files) -> dict[str, str]:
+    """Save the files that an ended command has left in place of volumes. Return `ContainerStatus.left_files`."""
+    directories: dict[str, str] = {}
+    for index in sorted(task.left_out_volumes):
         target = task.spec.container.mounts[index].target
+        # The container may never have been created.
         with suppress(OSError):
-            if await asyncio.to_thread(files.has_left_files, task.id, index, target):
-                return Outcome(FAILED, "failed", _loss(task, volume, target), outcome.exit)
-    return outcome
-
-
-def _loss(task: Task, volume: str, target: str) -> str:
-    remedy = "make it a pre_start step" if is_release(task) else "use `flota exec`"
-    if not volume:
-        return (
-            f"only the service's replica has the image's VOLUME {target}, so the files that the command left there are "
-            f"lost: {remedy}, or give the service an unnamed volume there if its files are disposable"
-        )
-    if not is_release(task):
-        remedy = "use `flota run --volumes` or `flota exec`"
-    return (
-        f"volume {volume} is not mounted, so the files that the command left at {target} are lost: "
-        f"{remedy}, or give the volume on-loss=empty if its files are disposable"
-    )
+            directories |= await asyncio.to_thread(files.left_directories, task.id, index, target)
+    volumes = {}
+    for path, directory in directories.items():
+        name = name_for(task, status.timestamp.ToDatetime(), directory)
+        try:
+            await files.save_directory(directory, name, labels_for(task, path, None))
+        except (ContainerError, OSError) as error:
+            _log.error("cannot save a command's files", task=task.id, path=path, reason=str(error))
+            name = ""
+        volumes[path] = name
+    return volumes

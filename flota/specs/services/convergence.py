@@ -33,6 +33,7 @@ from flota.specs.services.task_warnings import (
     was_killed,
 )
 from flota.specs.task_states import is_release, is_terminal, is_wanted
+from flota.specs.volumes.left_files import about_left_files
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.rollouts_pb2 import Rollout
 from flota.v1.types_pb2 import RolloutCause, TaskState
@@ -293,6 +294,9 @@ class Convergence:
         texts: list[Wording] = [*read_list(self.rollout, "skipped"), *about_killed(self._killed, self.nodes)]
         if self.goal is Goal.STABLE and self.rollout.phase == Rollout.PHASE_SUCCEEDED:
             texts += about_closed_ports(self.service, self._survey.slots, self.nodes)
+        for task in filter(is_release, self.tasks.values()):
+            if task.spec_version == self.service.spec_version:
+                texts += about_left_files(task)
         return [Finding(f"service {self.service.spec.annotations.name}: " + text) for text in texts]
 
     def placement_advice(self) -> list[str]:

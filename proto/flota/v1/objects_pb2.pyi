@@ -1466,6 +1466,7 @@ class Service(_message.Message):
     EXPLICIT_MONITORS_FIELD_NUMBER: _builtins.int
     DEFERS_PORTS_FIELD_NUMBER: _builtins.int
     EARLIER_RELEASE_FIELD_NUMBER: _builtins.int
+    RELEASE_WITHOUT_VOLUMES_FIELD_NUMBER: _builtins.int
     WRITTEN_BY_OPERATOR_FIELD_NUMBER: _builtins.int
     SHARED_VOLUMES_FIELD_NUMBER: _builtins.int
     UNDECLARED_WRITERS_FIELD_NUMBER: _builtins.int
@@ -1601,8 +1602,14 @@ class Service(_message.Message):
 
     @_builtins.property
     def earlier_release(self) -> _releases_pb2.ReleaseConfig:
-        """Set once a release command has been added or changed since 0.10.0. From then on, only the command that the service
-        had before, which this holds, may leave files where a volume is not mounted.
+        """Set once a release command has been added or changed since 0.10.0. It holds the command that the service had
+        before, whose task has no anonymous volumes in place of the service's.
+        """
+
+    @_builtins.property
+    def release_without_volumes(self) -> _releases_pb2.ReleaseConfig:
+        """Set once a release command has been added or changed at feature level 14. From then on, each command gets the
+        service's volumes, except the one that the service had before, which this holds.
         """
 
     @_builtins.property
@@ -1660,6 +1667,7 @@ class Service(_message.Message):
         explicit_monitors: _abc.Iterable[_builtins.str] | None = ...,
         defers_ports: _builtins.bool = ...,
         earlier_release: _releases_pb2.ReleaseConfig | None = ...,
+        release_without_volumes: _releases_pb2.ReleaseConfig | None = ...,
         written_by_operator: _builtins.bool = ...,
         shared_volumes: _abc.Iterable[_builtins.str] | None = ...,
         undeclared_writers: _abc.Iterable[_builtins.str] | None = ...,
@@ -1668,9 +1676,9 @@ class Service(_message.Message):
         went_back: _builtins.bool = ...,
         template_limits: Global___TemplateLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "template_limits", b"template_limits", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "template_limits", b"template_limits", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovered_slots", b"recovered_slots", "recovery_hold", b"recovery_hold", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovered_slots", b"recovered_slots", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2419,7 +2427,7 @@ class Task(_message.Message):
     @_builtins.property
     def left_out_volumes(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """The names of the service's volumes that the task lacks, by the index of the anonymous volume in their place. The
-        task fails if it leaves files there. The name is empty for a VOLUME of the image.
+        node saves the files that the task leaves there. The name is empty for a VOLUME of the image.
         """
 
     @_builtins.property

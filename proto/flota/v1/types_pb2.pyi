@@ -2277,6 +2277,26 @@ class ContainerStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class LeftFilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CONTAINER_ID_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
@@ -2309,6 +2329,7 @@ class ContainerStatus(_message.Message):
     IMAGE_ID_FIELD_NUMBER: _builtins.int
     NODE_VOLUME_NAMES_FIELD_NUMBER: _builtins.int
     WRITTEN_PATHS_FIELD_NUMBER: _builtins.int
+    LEFT_FILES_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
@@ -2403,6 +2424,12 @@ class ContainerStatus(_message.Message):
     def written_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The writable image mounts in which the task has changed files."""
 
+    @_builtins.property
+    def left_files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """For a command that has ended, by the path of a volume that it lacked: the new volume that has the files which it
+        left there. The name is empty if the node could not save them.
+        """
+
     def __init__(
         self,
         *,
@@ -2438,10 +2465,11 @@ class ContainerStatus(_message.Message):
         image_id: _builtins.str = ...,
         node_volume_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         written_paths: _abc.Iterable[_builtins.str] | None = ...,
+        left_files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "held_volumes", b"held_volumes", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "ipv4_ports", b"ipv4_ports", "kept_volumes", b"kept_volumes", "late_ports", b"late_ports", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "ports_unknown", b"ports_unknown", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "unreachable_ports", b"unreachable_ports", "written_paths", b"written_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "held_volumes", b"held_volumes", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "ipv4_ports", b"ipv4_ports", "kept_volumes", b"kept_volumes", "late_ports", b"late_ports", "left_files", b"left_files", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "ports_unknown", b"ports_unknown", "running_at", b"running_at", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "unreachable_ports", b"unreachable_ports", "written_paths", b"written_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

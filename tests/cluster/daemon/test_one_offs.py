@@ -4,6 +4,7 @@ import os
 import pty
 import re
 import signal
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -138,8 +139,10 @@ def test_cp_copies_a_tree_there_and_back(scene: LabWithLaptop) -> None:
 def test_run_has_a_volume_only_while_its_writer_is_stopped(scene: LabWithLaptop) -> None:
     tidy = scene.ann("run", "shop_db", "sh", "-c", "mkdir /data/a && echo row >/data/a/b && rm /data/a/b")
     assert (tidy.returncode, tidy.stderr) == (0, "")
-    lost = scene.ann("run", "shop_db", "touch", "/data/rows")
-    assert (lost.returncode, "volume data is not mounted" in lost.stderr) == (1, True)
+    left = scene.ann("run", "shop_db", "sh", "-c", "echo row >/data/rows")
+    assert (left.returncode, "--volumes mounts volume data" in left.stderr) == (0, True)
+    (saved,) = re.findall(r"shop_db\.saved-[\w-]+", left.stderr)
+    assert saved in scene.root("volume", "ls")
     assert "flota service stop shop_db" in scene.ann("run", "--volumes", "shop_db", "true").stderr
     scene.root("service", "stop", "shop_db")
     assert scene.ann("run", "--volumes", "shop_db.1", "ls", "-d", "/data").stdout == "/data\n"

@@ -26,9 +26,17 @@ class KeptFiles:
     _volumes: Volumes
     _in_thread: Callable[[Callable[[], bool]], Awaitable[bool]]
 
-    def has_left_files(self, container_id: str, number: int, target: str) -> bool:
-        """Whether the container has left files in its anonymous volume with this index. Blocks. Raises OSError."""
-        return left_files.has_left_files(self._directories.paths(container_id), number, target)
+    def left_directories(self, container_id: str, number: int, target: str) -> dict[str, str]:
+        """The directories with the files that are left in the anonymous volume with this index, by their paths.
+
+        Blocks. Raises OSError.
+        """
+        found = left_files.directories_with_files(self._directories.paths(container_id), number, target)
+        return {path: f"{container_id}/volumes/{name}" for path, name in found.items()}
+
+    async def save_directory(self, directory: str, name: str, labels: Mapping[str, str]) -> None:
+        """Move a directory into a new named volume. Raises OSError, ContainerError."""
+        await saved.save(self._volumes, self._data(directory), name, labels)
 
     def has_written(self, container_id: str, number: int) -> bool:
         """Whether the container has changed files in its image mount with this index. Blocks."""

@@ -13,8 +13,11 @@ from flota.worker.runtime.filesystem import rootfs_paths
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 
 
-def has_left_files(paths: ContainerPaths, number: int, target: str) -> bool:
-    """Whether the mount with this index, or a VOLUME below it, has a file that the image lacks. Raises OSError."""
+def directories_with_files(paths: ContainerPaths, number: int, target: str) -> dict[str, str]:
+    """Find the files that the image lacks in the mount with this index, and in the VOLUMEs below it.
+
+    Return the number of each directory that has some, by its path in the container. Raises OSError.
+    """
     volumes, created_at = paths.state / "volumes", Record.written_at(paths.bundle)
     target = mount_config.target(target)
     directories = {target: volumes / str(number) / "_data"}
@@ -22,11 +25,12 @@ def has_left_files(paths: ContainerPaths, number: int, target: str) -> bool:
         source = Path(mount.get("source", ""))
         if source.is_relative_to(volumes) and mount["destination"].startswith(f"{target}/"):
             directories[mount["destination"]] = source
+    found = {}
     for path, data in directories.items():
         content = rootfs_paths.resolve(paths.rootfs, path)
         if any(_is_written(file.lstat(), content / file.relative_to(data), created_at) for file in _files(data)):
-            return True
-    return False
+            found[path] = data.parent.name
+    return found
 
 
 def _files(data: Path) -> Iterator[Path]:

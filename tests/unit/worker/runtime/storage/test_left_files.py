@@ -11,18 +11,18 @@ import pytest
 from flota.worker.runtime.storage import left_files
 
 CHANGES = {
-    "nothing": (lambda data, inner: None, False),
-    "a folder": (lambda data, inner: (data / "folder").mkdir(), False),
-    "a pipe": (lambda data, inner: os.mkfifo(data / "pipe"), False),
-    "the mode of an image's file": (lambda data, inner: (data / "seed").chmod(0o600), False),
-    "an empty file": (lambda data, inner: (data / "rows").touch(), True),
-    "the content of an image's file": (lambda data, inner: (data / "seed").write_text("rows"), True),
-    "a file in a VOLUME below": (lambda data, inner: (inner / "rows").write_text("rows"), True),
+    "nothing": (lambda data, inner: None, {}),
+    "a folder": (lambda data, inner: (data / "folder").mkdir(), {}),
+    "a pipe": (lambda data, inner: os.mkfifo(data / "pipe"), {}),
+    "the mode of an image's file": (lambda data, inner: (data / "seed").chmod(0o600), {}),
+    "an empty file": (lambda data, inner: (data / "rows").touch(), {"/data": "0"}),
+    "the content of an image's file": (lambda data, inner: (data / "seed").write_text("rows"), {"/data": "0"}),
+    "a file in a VOLUME below": (lambda data, inner: (inner / "rows").write_text("rows"), {"/data/inner": "1"}),
 }
 
 
-@pytest.mark.parametrize(("change", "counts"), CHANGES.values(), ids=CHANGES)
-def test_only_written_files_count(tmp_path: Path, monkeypatch, change, counts):
+@pytest.mark.parametrize(("change", "expected"), CHANGES.values(), ids=CHANGES)
+def test_only_written_files_count(tmp_path: Path, monkeypatch, change, expected):
     paths = SimpleNamespace(state=tmp_path, bundle=tmp_path, rootfs=tmp_path / "root", config=tmp_path / "config")
     data, inner = (tmp_path / "volumes" / number / "_data" for number in "01")
     (paths.rootfs / "data").mkdir(parents=True)
@@ -38,4 +38,4 @@ def test_only_written_files_count(tmp_path: Path, monkeypatch, change, counts):
         clock.touch()
 
     change(data, inner)
-    assert left_files.has_left_files(paths, 0, "/data") == counts
+    assert left_files.directories_with_files(paths, 0, "/data") == expected

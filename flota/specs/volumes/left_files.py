@@ -1,0 +1,20 @@
+"""Names the files that a command has left at the path of a volume which it did not get. Pure."""
+
+from flota.specs.messages.diagnostics import Diagnostic, flag
+from flota.specs.task_states import is_release
+from flota.v1.objects_pb2 import Task
+
+
+def about_left_files(task: Task) -> list[Diagnostic]:
+    """Return a warning for each such path of an ended task."""
+    command = "the release command" if is_release(task) else "the command"
+    mounts = task.spec.container.mounts
+    lacked = {mounts[index].target: name for index, name in task.left_out_volumes.items() if index < len(mounts)}
+    warnings = []
+    for path, volume in sorted(task.status.container.left_files.items()):
+        fate = f"they are in the new volume {volume}" if volume else "its node could not keep them"
+        text = Diagnostic.of(f"the service does not see the files that {command} left at {path}: {fate}")
+        if lacked.get(path) and not is_release(task):
+            text += "; " + flag("--volumes") + f" mounts volume {lacked[path]} there"
+        warnings.append(text)
+    return warnings
