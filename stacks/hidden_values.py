@@ -204,7 +204,7 @@ def _hide_in_task(task: Task, with_labels: bool) -> None:
 
 
 def _hide_in_service(service: Service, with_labels: bool) -> None:
-    _hide_commands([_Command("", service.earlier_release, "command")])
+    _hide_commands([_Command("", one, "command") for one in (service.earlier_release, service.release_without_volumes)])
 
 
 def _hide_in_container(container: PlainContainer, with_labels: bool) -> None:

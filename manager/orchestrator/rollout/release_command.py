@@ -13,6 +13,7 @@ from flota.manager.operations.updates.decision_log import UPDATE
 from flota.manager.operations.updates.update_status import TASK_FAILED, Cause
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import (
+    give_volumes,
     is_node_ready,
     is_over_for_good,
     leave_image_volumes_out,
@@ -20,6 +21,7 @@ from flota.manager.orchestrator.model.tasks import (
 )
 from flota.manager.orchestrator.model.update_plan import UpdatePlan
 from flota.manager.orchestrator.rollout.gate_failure import failed
+from flota.manager.orchestrator.rollout.release_volumes import release_volumes, stay_with_replicas
 from flota.manager.orchestrator.supervision.restart import why_ended
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.orchestrator.update.failure_messages import duration
@@ -134,16 +136,21 @@ def new_task(service: Service, world: World) -> Task:
     # Add the once-per-service `pre_start` steps, and mount the network shares that they may write to.
     spec, container = service.spec, task.spec.container
     task.runs_service_steps = bool(service_steps(spec)) and not runs_service_steps_in_task(spec)
-    # A command that release 0.10.0 has accepted may leave files, so that its next update does not fail.
+    # The task of a command that release 0.10.0 has accepted stays as it was.
     is_new = service.HasField("earlier_release") and service.earlier_release.command != spec.release.command
     checks_files = is_new and not task.runs_service_steps
+    volumes = (
+        claims_of(spec).volumes.mounts if task.runs_service_steps else release_volumes(service, task, world.tables)
+    )
+    if volumes:
+        stay_with_replicas(task, world.tables)
     make_command(task, spec.release.command, checks_files=checks_files)
+    give_volumes(task, volumes)
     if checks_files:
         leave_image_volumes_out(task, unshared_paths(service, world.tables))
     del container.pre_start[:], container.post_start[:], container.pre_stop[:]
     if task.runs_service_steps:
         container.pre_start.extend(service_steps(spec))
-        container.mounts.extend(claims_of(spec).volumes.mounts)
     if not spec.release.command:
         task.runs_only_steps = True
         container.args[:] = spec.task.container.args

@@ -10,6 +10,7 @@ from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
 from flota.specs.task_states import is_release, is_replica, is_terminal
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.types_pb2 import TaskState
 
@@ -83,8 +84,8 @@ def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple
     replicas = replicas_of(service) if service.spec.HasField("replicated") else 1
     slots: dict[int, list[Task]] = {slot: [] for slot in range(1, max(replicas, 1) + 1)}
     for task in tables.tasks.by("service", service.id):
-        # A release command mounts no volume, and a canary or one-off task gets no replacement in its slot.
-        if is_release(task) or (not is_replica(task) and is_terminal(task)):
+        # A canary or a command gets no replacement in its slot.
+        if (not is_replica(task) and is_terminal(task)) or (is_release(task) and not claims_of(task).volumes):
             continue
         # A slot that was removed by scaling down keeps its volume.
         in_slot = slots.setdefault(task.slot, [])

@@ -13,7 +13,7 @@ from flota.manager.orchestrator.supervision.slots import new_replacement_task
 from flota.manager.store import Transaction
 from flota.manager.volumes.handover.groups import Group
 from flota.specs.rollout.lifecycle import runs_or_will_run
-from flota.specs.task_states import is_one_off
+from flota.specs.task_states import is_one_off, is_release
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 
@@ -36,7 +36,7 @@ def replace_tasks(
         # The job orchestrator creates a job's replacement tasks itself.
         if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in replaced_slots:
             continue
-        if is_one_off(task) or awaits_gate(service, task, tx):
+        if is_one_off(task) or is_release(task) or awaits_gate(service, task, tx):
             continue
         replaced_slots.add((task.service_id, task.slot))
         successor = new_replacement_task(service, task, world, f"replaces {short(task.id)}: {why}", MOVE)

@@ -14,7 +14,7 @@ from flota.manager.volumes.handover.groups import Group, group_of
 from flota.manager.volumes.handover.needs import left_data, slot_name
 from flota.manager.volumes.handover.readers import is_global_reader
 from flota.specs.messages.diagnostics import Wording, mention
-from flota.specs.task_states import is_one_off
+from flota.specs.task_states import is_one_off, is_release
 from flota.specs.volumes.states import is_before_copy
 from flota.specs.volumes.volume_moves import is_moving, newest_state, recorded_serial
 from flota.v1.objects_pb2 import Node, Task
@@ -81,9 +81,9 @@ def _first_refusal(tasks: list[Task], info: NodeInfo, snapshot: NodeSnapshot, un
 def _starts_on_arrival(task: Task) -> bool:
     """Whether the task needs capacity on the target.
 
-    A hypothetical task may never run, and a move waits for the end of a job's task or a one-off task.
+    A hypothetical task may never run, and a move waits for the end of a job's task or a command.
     """
-    ends_first = bool(task.node_id) and (task.HasField("job_iteration") or is_one_off(task))
+    ends_first = bool(task.node_id) and (task.HasField("job_iteration") or is_one_off(task) or is_release(task))
     return bool(task.id) and not ends_first
 
 

@@ -3,6 +3,8 @@
 import asyncio
 import copy
 
+import pytest
+
 from flota.manager.dispatcher.networks.peers import Endpoint, peers_of
 from flota.specs.task_states import is_ready
 from flota.v1.objects_pb2 import Task
@@ -31,7 +33,7 @@ async def test_a_canary_is_reachable_only_through_routes(world: FaultySwarm) -> 
 
 
 @story(3)
-async def test_a_release_command_has_the_services_settings_but_no_volume_port_name_or_check(world: FaultySwarm) -> None:
+async def test_a_release_command_has_the_services_settings_but_no_port_name_or_check(world: FaultySwarm) -> None:
     await set_swarm(world)
     mounts = ["source=data,target=/data", "type=bind,source=/srv,target=/srv"]
     web = await running(world, 1, mount_add=mounts, entrypoint="start", constraint_add=["node.hostname!=none"])
@@ -45,22 +47,80 @@ async def test_a_release_command_has_the_services_settings_but_no_volume_port_na
         ["true"],
         ["A=1"],
     )
-    assert (spec.placement.constraints, program.task.left_out_volumes) == (["node.hostname!=none"], {1: "data"})
-    assert [(one.source, one.target) for one in container.mounts] == [("/srv", "/srv"), ("", "/data")]
+    assert (spec.placement.constraints, program.task.left_out_volumes) == (["node.hostname!=none"], {})
+    assert [(one.source, one.target) for one in container.mounts] == [("/srv", "/srv"), ("data", "/data")]
     assert (container.healthcheck.test, program.task.endpoint.ports) == (["NONE"], [])
     assert reached_by(world, program) == (False, False)
 
 
+async def next_release(web, image: str, **flags) -> Task:
+    await web.update(image=image, **flags)
+    await asyncio.sleep(120)
+    (task,) = (one.task for one in web.releases() if one.task.spec.container.image == image)
+    return task
+
+
+def volumes_of(task: Task) -> tuple[list[str], list[str]]:
+    """Return the volumes that the task has, and those in whose place its files are saved."""
+    return [one.source for one in task.spec.container.mounts if one.source], sorted(task.left_out_volumes.values())
+
+
+@pytest.mark.parametrize(("release", "watched"), [("0.10.0", []), ("0.11.0", ["data"])])
 @story(3)
-async def test_only_a_release_command_of_an_earlier_release_may_leave_files(world: FaultySwarm) -> None:
+async def test_a_deployed_release_command_gets_volumes_only_once_it_changes(world, release, watched) -> None:
     await set_swarm(world)
-    mounts = ["source=data,target=/data", "source=cache,target=/cache,on-loss=empty", "source=ro,target=/ro,readonly"]
+    mounts = ["source=data,target=/data", "source=cache,target=/cache,on-loss=empty"]
     web = await running(world, 1, mount_add=mounts)
     earlier = copy.deepcopy(world.store.services.get(web.id))
     earlier.spec.release.command.append("true")
+    if release == "0.11.0":
+        earlier.earlier_release.SetInParent()
     await world.store.update(lambda tx: tx.update(earlier))
-    for number, command, checked in ((2, "true", []), (3, "migrate", ["data"]), (4, "migrate", ["data"])):
-        await web.update(image=f"app:{number}", release_command=command)
-        await asyncio.sleep(120)
-        (task,) = (one.task for one in web.releases() if one.task.spec.container.image == f"app:{number}")
-        assert list(task.left_out_volumes.values()) == checked
+    assert volumes_of(await next_release(web, "app:2", release_command="true")) == ([], watched)
+    for image, command in (("app:3", "migrate"), ("app:4", "migrate"), ("app:5", "true")):
+        given, left_out = volumes_of(await next_release(web, image, release_command=command))
+        assert (sorted(given), left_out) == (["cache", "data"], [])
+
+
+@pytest.mark.parametrize(
+    ("replicas", "source", "flags", "is_given"),
+    [
+        (2, "data,affinity=node", {}, True),
+        (2, "data,volume-opt=type=nfs,volume-opt=device=:/x,volume-opt=o=addr=nfs.test", {}, True),
+        (1, "data{{.Task.Slot}}", {}, False),
+        (2, "data", {"replicas_max_per_node": 1}, False),
+        (None, "data", {}, False),
+    ],
+)
+@story(3)
+async def test_a_release_command_gets_a_volume_only_if_it_has_one_directory(world, replicas, source, flags, is_given):
+    await set_swarm(world)
+    web = await running(world, replicas, mount_add=[f"target=/data,source={source}"], **flags)
+    task = await next_release(web, "app:2", release_command="true")
+    name = source.partition(",")[0]
+    assert volumes_of(task) == (([name], []) if is_given else ([], [name]))
+    assert set(web.replicas()) == {"app:2"}
+    if "affinity" in source:
+        assert {one.machine.id for one in world.runs(web.id)} == {task.node_id}
+
+
+@story(3)
+async def test_a_release_command_creates_a_new_volume_beside_the_replica(world) -> None:
+    await set_swarm(world)
+    web = await running(world, 1, mount_add=["target=/own,source=own{{.Task.Slot}}"])
+    await next_release(web, "app:2", release_command="true", mount_add=["target=/data,source=data"])
+    assert (web.replicas(), len({one.machine.id for one in world.runs(web.id)})) == ({"app:2": 1}, 1)
+
+
+@pytest.mark.parametrize("holds_files", [True, False])
+@story(3)
+async def test_a_release_command_leaves_a_volume_empty_that_receives_the_replicas_files(world, holds_files) -> None:
+    await set_swarm(world)
+    web = await running(world, 1)
+    replica = copy.deepcopy(world.tasks(web.id)[0])
+    replica.status.container.kept_volumes["/data"] = f"{replica.id}/volumes/0"
+    replica.status.container.held_volumes[:] = ["/data"] * holds_files
+    await world.store.update(lambda tx: tx.update(replica))
+    await web.update(release_command="migrate", mount_add=["target=/data,source=data"])
+    await asyncio.sleep(5)
+    assert volumes_of(web.releases()[0].task) == (([], ["data"]) if holds_files else (["data"], []))

@@ -12,6 +12,7 @@ from flota.manager.operations.services import services, update_controls
 from flota.manager.operations.services.sleep import put_to_sleep
 from flota.manager.volumes.handover.groups import group_of
 from flota.specs.docker_api import responses
+from flota.specs.task_states import RELEASE_SLOT
 from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.faulty_swarm import FaultySwarm
@@ -106,14 +107,15 @@ async def test_missing_replicas_are_reported_while_a_canary_is_held(world: Fault
     assert await found(world.store, world.clock.now(), "service-replicas")
 
 
+@pytest.mark.parametrize(("source", "slots"), [("data1", {1, RELEASE_SLOT}), ("data{{.Task.Slot}}", {1})])
 @story(3)
-async def test_a_release_command_does_not_move_with_the_volumes_of_its_service(world: FaultySwarm) -> None:
+async def test_a_release_command_belongs_to_a_move_only_if_it_has_the_volume(world, source, slots) -> None:
     await set_swarm(world)
-    web = await running(world, 1, mount_add=["source=data,target=/data"])
+    web = await running(world, 1, mount_add=[f"source={source},target=/data"])
     await web.update(image="app:2", release_command="true")
     await asyncio.sleep(5)
-    group = group_of(world.store.volume_homes.by("name", "data")[0], world.store)
-    assert {task.slot for task in (*group.future, *group.tasks)} == {1}
+    group = group_of(world.store.volume_homes.by("name", "data1")[0], world.store)
+    assert {task.slot for task in (*group.future, *group.tasks)} == slots
 
 
 @story(3)

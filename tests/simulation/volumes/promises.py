@@ -18,6 +18,7 @@ import os
 from collections import defaultdict
 
 from flota.manager.clocks.clock import seconds
+from flota.specs.task_states import is_release
 from tests.simulation.orchestration.rules import BrokenRule
 
 
@@ -52,9 +53,15 @@ class Promises:
         if all(mount.read_only for mount in program.task.spec.container.mounts):
             self.programs.append(program)
             return
-        if any(other.ended is None and other.task.service_id == program.task.service_id for other in self.programs):
+        running = (one for one in self.programs if one.ended is None and one.task.service_id == program.task.service_id)
+        # A release command works beside the replica, on the same node.
+        if any(
+            one.machine is not program.machine or is_release(one.task) == is_release(program.task) for one in running
+        ):
             self._break(f"two writers of {name}")
         self.programs.append(program)
+        if is_release(program.task):
+            return
         mounts = [one for one in program.task.spec.container.mounts if not one.volume_driver.options]
         paths = [program.machine.volumes.mountpoint(mount.source) / "rows" for mount in mounts]
         if not paths:

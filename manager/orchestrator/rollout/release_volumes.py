@@ -1,0 +1,63 @@
+"""Decides which of its service's volumes a release command gets. Pure.
+
+The command exists to change the service's data, so it runs on the data's home, beside the replicas of the old version.
+A volume of which the replicas have several directories is left out, as the command could change only one of them.
+"""
+
+from flota.manager.homes.placement import homes, image_volumes
+from flota.manager.orchestrator.model.tasks import is_active
+from flota.manager.store import ReadTables, tasks_of
+from flota.specs.constraints import constraints_hold
+from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.services.task_templates import expand
+from flota.specs.task_states import REPLICAS
+from flota.specs.volumes.claims import Claim, Kind, claims_of
+from flota.specs.volumes.image_volumes import target_of
+from flota.specs.volumes.writers import is_global
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.types_pb2 import Mount, OnLoss
+
+
+def release_volumes(service: Service, task: Task, tables: ReadTables) -> list[Mount]:
+    """Return the volume mounts for the command. `task` still has all mounts of the service."""
+    spec = service.spec
+    if (
+        not service.HasField("release_without_volumes")
+        or service.release_without_volumes.command == spec.release.command
+    ):
+        return []
+    # A new volume must be empty when it receives the files of the image's VOLUME from the replica.
+    receiving = image_volumes.paths_at_risk(image_volumes.holder_of(service, tables), spec.task)
+    local = homes.local_volumes(task, tables)
+    followed = {name for _, name, _, _ in homes.followed_volumes(task, tables)}
+
+    def is_common(claim: Claim) -> bool:
+        if is_global(spec):
+            return claim.kind is Kind.SHARE
+        name = expand(claim.source, task, None)
+        return name in followed or name not in local or claim.mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY
+
+    named = (one for one in claims_of(spec).volumes if not one.is_per_slot and target_of(one.mount) not in receiving)
+    return [one.mount for one in named if is_common(one)]
+
+
+def stay_with_replicas(task: Task, tables: ReadTables) -> None:
+    """Adjust the constraints of a task that gets volumes, so that it runs where the replicas have their data."""
+    replicas = filter(runs_or_will_run, tasks_of(tables, task.service_id, REPLICAS))
+    placed = [(one, node) for one in replicas if (node := tables.nodes.get(one.node_id)) is not None]
+    allowed = [binding.node_ids for binding in homes.volume_bindings(task, tables)]
+    constraints = task.spec.placement.constraints
+    for replica, node in placed:
+        if allowed and all(node.id in ids for ids in allowed) and not constraints_hold(task, node):
+            # The volumes cannot move first, because the replicas keep their constraints until the command succeeds.
+            constraints[:] = replica.spec.placement.constraints
+            return
+        if (
+            not allowed
+            and any(homes.followed_volumes(task, tables))
+            and is_active(node)
+            and constraints_hold(task, node)
+        ):
+            # The command gives new volumes their home. The replica may be tied to its node by other data.
+            constraints.append(f"node.id=={node.id}")
+            return
