@@ -47,11 +47,12 @@ class LostWriters:
     """The services that a file has lost, indexed by their storage, so that a whole stack is judged in linear time."""
 
     def __init__(self, services: Iterable[Service] = ()) -> None:
-        self._services = [service for service in services if not service.spec.stopped]
+        self.services = list(services)
+        self._writers = [service for service in self.services if not service.spec.stopped]
         # The position of the first service that writes to a path, and of the first that writes below it.
         self._at: dict[PurePosixPath, int] = {}
         self._below: dict[PurePosixPath, int] = {}
-        for position, service in enumerate(self._services):
+        for position, service in enumerate(self._writers):
             for path in map(PurePosixPath, _written(service)):
                 self._at.setdefault(path, position)
                 for parent in path.parents:
@@ -64,7 +65,7 @@ class LostWriters:
         positions += [self._below[path] for path in paths if path in self._below]
         if not positions:
             return ""
-        lost = self._services[min(positions)]
+        lost = self._writers[min(positions)]
         name, storage = lost.spec.annotations.name, common_storage(new, lost)
         kind = "bind source" if storage.startswith("/") else "volume"
         why = f"it would write to {kind} {storage}, as does service {name}, which the file has lost: "

@@ -11,7 +11,7 @@ from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.v1.following_pb2 import DeployedStorage
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Mount
+from flota.v1.types_pb2 import Mount, OnLoss
 
 _DOTS = r"^(\.\.?/)+"
 
@@ -45,7 +45,7 @@ def orphaned_data(
         # A service that is missing from the Compose files may have been renamed.
         for name in [owner] if owner in after else sorted(after.keys() - live.keys()):
             for new in after[name]:
-                if _replaces(new, old) and (found := _judge(stack, owner, old, new, volumes)):
+                if _replaces(new, old) and not _is_cache(new) and (found := _judge(stack, owner, old, new, volumes)):
                     yield OrphanedData(f"service {owner}: {found.change}", "" if owner in never_ran else found.remedy)
 
 
@@ -66,6 +66,10 @@ def how_to_fill(volume: str) -> str:
 def _how_to_create(volume: str) -> str:
     # A task waits for the node that has its volume, even if its constraints exclude that node.
     return f"flota volume create {shell_words(volume)} (with --node if the service has constraints)"
+
+
+def _is_cache(mount: Mount) -> bool:
+    return mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY
 
 
 def _storage(mount: Mount) -> tuple[int, str, str]:

@@ -18,10 +18,10 @@ class Former(NamedTuple):
     entries: Set[str]
 
 
-def runs_same_program(one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Whether the services have the same command and image, in any version."""
-    containers = one.task.container, other.task.container
-    return len({(_repository(each.image), *each.command, *each.args) for each in containers}) == 1
+def program_of(spec: ServiceSpec) -> tuple[object, ...]:
+    """Return a key that is equal for services with the same command and image, in any version."""
+    container = spec.task.container
+    return _repository(container.image), *container.command, *container.args
 
 
 def _repository(image: str) -> tuple[str, str]:
@@ -45,7 +45,7 @@ def inherit(spec: ServiceSpec, live: Service | None, formers: Iterable[Former]) 
     kept = []
     for id, former, entries in formers:
         is_new = live is None or id in live.undeclared_writers
-        if is_new and (runs_same_program(spec, former) or _sources(spec) & _sources(former)):
+        if is_new and (program_of(spec) == program_of(former) or _sources(spec) & _sources(former)):
             kept += unnamed.keep(spec, former, unnamed.protections(entries) - unnamed.entries_of(spec))
             continue
         restricted = {_number(one): one for one in former.endpoint.ports if unnamed.port_entry(one) in entries}

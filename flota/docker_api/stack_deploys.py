@@ -11,6 +11,7 @@ from flota.specs.access.ownership import SHARED, STACK
 from flota.specs.access.sharing import shared_with
 from flota.specs.stacks.stack_records import RECORD
 from flota.specs.versions import File, full_name, kind_of, owner_of
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.volume_labels import external_volumes
 from flota.stacks import unnamed
 from flota.stacks.last_deploys import NAMED_SHARING, DockerDeploy, LastDeploys
@@ -82,7 +83,7 @@ def note_sharing(call: Call, asked: Annotations) -> None:
 async def create(call: Call, given: Fields, request: CreateServiceRequest) -> CreateServiceResponse:
     """Create a service, and tell the leader which others its deploy is known to have."""
     request.deployed_services[:] = note_deployed(call, request.spec)
-    await check_external_volumes(call, given, request, ServiceSpec())
+    await check_volumes(call, given, request, ServiceSpec())
     return await call.backend.control.CreateService(request)
 
 
@@ -95,11 +96,15 @@ def note_deployed(call: Call, spec: ServiceSpec) -> list[str]:
     return sorted(known)
 
 
-async def check_external_volumes(
+async def check_volumes(
     call: Call, given: Fields, request: CreateServiceRequest | UpdateServiceRequest, stored: ServiceSpec
 ) -> None:
-    """If the request is a deploy, have the leader refuse a new mount of an external volume that exists nowhere."""
-    if _is_deploy(call, given, request.spec) and external_volumes(request.spec) - external_volumes(stored):
+    """If the request is a deploy, have the leader refuse a missing external volume, or one that is left behind."""
+    kept = {source for source in claims_of(request.spec).sources if "{{" not in source}
+    may_leave = any(one.is_volume and one.source not in kept for one in claims_of(stored).written)
+    if _is_deploy(call, given, request.spec) and (
+        may_leave or external_volumes(request.spec) - external_volumes(stored)
+    ):
         check = CheckChangesRequest(from_file=True, is_attempt=True)
         if isinstance(request, CreateServiceRequest):
             check.changes.add(create_service=request)

@@ -14,6 +14,7 @@ from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
 from flota.manager.findings import nodes as node_findings
 from flota.manager.findings.reboots.checks import Facts, short_name, tasks_on
+from flota.manager.operations.admission.left_volumes import check_labels
 from flota.manager.operations.lookup import find, matching, name_of
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.rules import check_annotations
@@ -83,7 +84,7 @@ class Nodes(ControlBase):
     async def UpdateNode(self, request: UpdateNodeRequest, context: Any) -> UpdateNodeResponse:
         """Update a node's spec.
 
-        Raises OutOfSequence, NotFound, InvalidArgument, FailedPrecondition (refused demotion).
+        Raises OutOfSequence, NotFound, InvalidArgument, FailedPrecondition (refused demotion or label).
         """
         if not request.HasField("spec"):
             raise InvalidArgument("the request has no node spec")
@@ -95,6 +96,10 @@ class Nodes(ControlBase):
         is_current = checked.meta.version.index == request.version.index
         findings = []
         if is_current:
+            relabelled = Node()
+            relabelled.CopyFrom(checked)
+            relabelled.spec.CopyFrom(request.spec)
+            await check_labels(store, checked, relabelled, self._operations.volumes_on)
             check = self._operations.check_task
             findings = await node_findings.of_update(store, self._clock, checked, request.spec, facts, check)
 

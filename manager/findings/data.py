@@ -28,10 +28,11 @@ from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import Mount, TaskState
 
 _MAX_ADDRESSES = 6
+_NAME_IT = "keep data in a named volume"
 
 
-def _loss(text: str, remedy: str, key: str = "volumes") -> Finding:
-    return Finding(text, Severity.DATA_LOSS, remedy=remedy, key=key)
+def _about_volumes(text: str, remedy: str, severity: Severity = Severity.WARNING) -> Finding:
+    return Finding(text, severity, remedy=remedy, key="volumes")
 
 
 def ended_files(tables: ReadTables, change: Change) -> Iterator[Finding]:
@@ -60,7 +61,7 @@ def ended_protection(
         if after is None:
             yield Finding(f"{text}; existing backups are kept")
         else:
-            yield _loss(text, "to keep them, add the plan again")
+            yield _about_volumes(text, "to keep them, add the plan again")
     copies = {
         mount.source: mount.volume_copies for heir in heirs for mount in heir.task.container.mounts if is_copied(mount)
     }
@@ -69,9 +70,9 @@ def ended_protection(
         text = f"volume {mount.source} is no longer copied to other nodes"
         remedy = f"to keep its copies, give its mount `volume: {{x-flota: {{copies: {wanted}}}}}`"
         if not left:
-            yield Finding(text) if after is None else _loss(text, remedy)
+            yield Finding(text) if after is None else _about_volumes(text, remedy)
         elif left < wanted:
-            yield _loss(f"volume {mount.source} keeps {left} of its {wanted} copies", remedy)
+            yield _about_volumes(f"volume {mount.source} keeps {left} of its {wanted} copies", remedy)
 
 
 def released_addresses(before: Service, after: ServiceSpec | None) -> Iterator[Finding]:
@@ -120,7 +121,7 @@ def unmounted(tables: ReadTables, before: Service, after: ServiceSpec) -> Iterat
             text = f"{mount.source} is no longer mounted, so new tasks start without the data at {mount.target}"
             if replacement is not None and replacement.source:
                 text += ", unless the new source has it"
-            yield _loss(text, "to keep the data, mount it again")
+            yield _about_volumes(text, "to keep the data, mount it again")
 
 
 async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
@@ -166,19 +167,21 @@ def left_behind(tables: ReadTables, spec: ServiceSpec, task: Task, node: Node) -
         if expand(options.get("device", ""), task, node) in kept:
             yield Finding(f"volume {name} {waits}", remedy=way_out, key="volumes")
         elif volume_kind(options) is Kind.DEVICE:
-            yield _loss(
+            yield _about_volumes(
                 f"volume {name} does not move: unless {hidden('device', options['device'])} is shared, {without}",
                 remedy,
             )
         elif name in per_node and volume is not None and not volume.is_empty:
-            yield _loss(f"volume {name} does not move, because it has no single writer: {without}", remedy)
+            yield _about_volumes(f"volume {name} does not move, because it has no single writer: {without}", remedy)
     for path in (expand(mount.source, task, node) for mount in claims_of(task).binds.written.mounts):
         if path in kept:
             yield Finding(f"bind source {path} {waits}", remedy=way_out, key="volumes")
         else:
-            yield _loss(f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy)
+            yield _about_volumes(
+                f"bind source {path} does not move: unless it is shared, its data stays on {hostname}", remedy
+            )
     for target in _anonymous_targets(task):
-        yield _loss(f"the anonymous volume at {target} does not move: {without}", "keep data in a named volume")
+        yield _about_volumes(f"the anonymous volume at {target} does not move: {without}", _NAME_IT, Severity.NOTE)
 
 
 def _image_volume_ties(tables: ReadTables, spec: ServiceSpec, task: Task) -> list[Binding]:
@@ -188,7 +191,7 @@ def _image_volume_ties(tables: ReadTables, spec: ServiceSpec, task: Task) -> lis
 def replaced_in_place(task: Task) -> Iterator[Finding]:
     """Describe the data that a replacement task lacks even on the same node."""
     for target in _anonymous_targets(task):
-        yield _loss(f"the replacement task gets a new anonymous volume at {target}", "keep data in a named volume")
+        yield _about_volumes(f"the replacement task gets a new anonymous volume at {target}", _NAME_IT, Severity.NOTE)
 
 
 def _anonymous_targets(task: Task) -> Iterator[str]:

@@ -46,7 +46,7 @@ async def _of_update(
         for service, task in tasks
         for swap in swapped_volumes(task, node, task, changed)
     )
-    findings = [Finding(swap, Severity.DATA_LOSS, remedy="to keep the data, restore the label") for swap in swaps]
+    findings = [Finding(swap, remedy="to keep the data, restore the label") for swap in swaps]
     if tasks and node.spec.availability != spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         plan = await plan_drain(store, clock, node, facts)
         return by_severity([*findings, *await of_drain(store, node, plan, check)])
@@ -119,7 +119,7 @@ async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]
     if names := sorted({home.name for home in store.volume_homes if home.node_id == node.id} - taken_over):
         text = f"volume {', '.join(names)} stays on {node_name(node)}"
         tasks_page = setting("`flota service ps`", "the service's page")
-        findings.append(Finding(text, Severity.DATA_LOSS, remedy=tasks_page + " shows which tasks wait for it"))
+        findings.append(Finding(text, remedy=tasks_page + " shows which tasks wait for it"))
     for service in store.services:
         holder = image_volumes.holder_of(service, store)
         is_here = holder is not None and holder.node_id == node.id

@@ -10,7 +10,7 @@ from flota.manager.homes.preflight import bind_sources, forecast
 from flota.manager.operations import Operation
 from flota.manager.operations.admission.change import Change
 from flota.manager.store import Transaction
-from flota.specs.findings import Finding, Severity, by_severity
+from flota.specs.findings import Finding, by_severity
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -77,7 +77,7 @@ def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_depl
         yield from data.unmounted(tx, before, after.spec)
         yield from interruptions.of_update(tx, before, after)
         for swap in forecast.other_volumes(after.spec, before, tx):
-            yield Finding(swap, Severity.DATA_LOSS, remedy="to keep the data, mount the former volume", key="volumes")
+            yield Finding(swap, remedy="to keep the data, mount the former volume", key="volumes")
     if after.spec.task.container.mounts:
         yield from forecast.separate_homes(after.spec, specs, tx)
         if is_deploy:

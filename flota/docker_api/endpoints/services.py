@@ -161,7 +161,7 @@ async def update(call: Call) -> web.StreamResponse:
         request.deployed_services[:] = stack_deploys.note_deployed(call, request.spec)
     with deploy_progress.writing(call, request.spec.annotations.name):
         if not request.rollback:
-            await stack_deploys.check_external_volumes(call, given, request, stored.spec)
+            await stack_deploys.check_volumes(call, given, request, stored.spec)
         done = await call.backend.control.UpdateService(request)
     warnings += call.backend.image_warnings.take(request.spec.task.container.image)
     return answer({"Warnings": [*warnings, *done.warnings] or None})

@@ -181,7 +181,7 @@ class _Planner:
         try:
             refusal = refusal or await self._admit_plan(made, Intent.DEPLOY)
         except FailedPrecondition as error:
-            raise type(error)(f"{error}; nothing of stack {self.stack.name} was changed") from None
+            raise type(error)(diagnostic_of(error) + f"; nothing of stack {self.stack.name} was changed") from None
         return Planned(self.stack, self.state, made, self.warnings, refusal=refusal)
 
     async def roll_back(self, revision: int) -> Planned:

@@ -92,7 +92,7 @@ def refusal(before: Service | None, after: Service, tables: ReadTables) -> Wordi
             # A cluster that has had the limit as a single member grows.
             if before is not None and _is_apart(before) and is_written_alone(name, before):
                 continue
-        elif (places and mount.volume_node_affinity) or _has_one_node(after, tables) or _follows(name, after, tables):
+        elif mount.volume_node_affinity or _has_one_node(after, tables) or _follows(name, after, tables):
             continue
         holder = next(filter(None, map(tables.nodes.get, places)), None)
         return _in_words(name, node_name(holder) if holder is not None else "", is_apart=_is_apart(after))
@@ -100,7 +100,7 @@ def refusal(before: Service | None, after: Service, tables: ReadTables) -> Wordi
 
 
 def _in_words(name: str, holder: str, *, is_apart: bool) -> Wording:
-    share = f"add the constraint node.hostname=={holder or 'NODE'}"
+    share = "give the mount `volume: {x-affinity: node}` (affinity=node)"
     if is_apart:
         share += ", and remove max_replicas_per_node"
     per_node = "" if holder else "set max_replicas_per_node: 1" + setting(" (--replicas-max-per-node 1)") + ", or "

@@ -35,7 +35,7 @@ async def judge(
     if missing:
         missing -= {status.volume for status in tables.backup_statuses if status.HasField("last")}
     if missing and volumes_on is not None:
-        missing -= await _on_nodes(missing, tables, volumes_on)
+        missing -= await found_on_nodes(missing, tables, volumes_on)
     if missing and may_have_backup is not None:
         missing -= await _at_targets(missing, specs, tables, may_have_backup)
     if not missing:
@@ -64,8 +64,10 @@ async def _at_targets(
     return {name for (name, _), is_found in zip(wanted, found, strict=True) if is_found}
 
 
-async def _on_nodes(names: Collection[str], tables: ReadTables, volumes_on: VolumesOn) -> set[str]:
-    """Ask the nodes, because a volume that has just been created or imported is not in their descriptions yet."""
+async def found_on_nodes(
+    names: Collection[str], tables: ReadTables, volumes_on: VolumesOn, nodes: Sequence[Node] = ()
+) -> set[str]:
+    """Ask these nodes, or all: a volume that has just been created or imported is not in their descriptions yet."""
     found: set[str] = set()
     limiter = asyncio.Semaphore(MAX_NODES)
 
@@ -74,5 +76,7 @@ async def _on_nodes(names: Collection[str], tables: ReadTables, volumes_on: Volu
             async with limiter, asyncio.timeout(TIMEOUT + transit_time(node)):
                 found.update(await volumes_on(node.id, names))
 
-    await asyncio.gather(*(ask(node) for node in tables.nodes if node.status.state == NodeState.NODE_STATE_READY))
+    await asyncio.gather(
+        *(ask(node) for node in nodes or tables.nodes if node.status.state == NodeState.NODE_STATE_READY)
+    )
     return found

@@ -60,6 +60,7 @@ RULES = (
     Rule(PLAN,    storage.lost_writers,                    DEPLOY | DOCKER),
     Rule(PLAN,    storage.left_data,                       DEPLOY),
     Rule(PLAN,    storage.possible_failovers,              DEPLOY),
+    Rule(PLAN,    storage.left_volumes,                    DEPLOY),
     Rule(PLAN,    storage.warn_of_left_data,                                             OF_STACK | OF_GIT),
     Rule(PLAN,    storage.undone_files,                                                  OF_GIT),
 
@@ -98,6 +99,7 @@ RULES = (
 
     Rule(DRY_RUN, storage.external_volumes,                         DOCKER),
     Rule(DRY_RUN, storage.possible_failovers,  USER_EDIT          | DOCKER),
+    Rule(DRY_RUN, storage.left_volumes,                             DOCKER),
 )
 # fmt: on
 

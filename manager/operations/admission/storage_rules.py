@@ -12,6 +12,7 @@ from flota.manager.operations.admission.image_volumes import (
     check_may_prune,
     check_may_scale,
 )
+from flota.manager.operations.admission.left_volumes import check_deploy
 from flota.manager.operations.admission.proposal import (
     Proposal,
     ServiceRefused,
@@ -22,7 +23,7 @@ from flota.manager.operations.admission.proposal import (
 )
 from flota.manager.operations.admission.volumes import check_volume_options
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.findings import Finding, Severity
+from flota.specs.findings import Finding
 from flota.specs.volumes.claims import claims_of
 from flota.stacks.orphaned_data import OrphanedData, orphaned_data
 from flota.stacks.records import CONVERGED
@@ -70,6 +71,13 @@ async def left_data(proposal: Proposal) -> None:
 
 
 @whole
+async def left_volumes(proposal: Proposal) -> None:
+    """Refuse a file that drops or swaps a volume with data. Docker's client shows no renaming."""
+    pruned = [before for before, after in proposal.changes if before is not None and after is None]
+    await check_deploy(proposal.tx, proposal.changes, [*pruned, *proposal.lost.services], proposal.op.volumes_on)
+
+
+@whole
 async def warn_of_left_data(proposal: Proposal) -> None:
     await _warn_of_orphans(proposal)
 
@@ -94,7 +102,7 @@ async def _warn_of_orphans(proposal: Proposal) -> list[OrphanedData]:
         return list(orphaned_data(plan.stack, wanted, live, volumes, set(filter(never_ran, live))))
 
     orphans = await asyncio.to_thread(work)
-    proposal.warnings.extend(Finding(orphan.change, Severity.DATA_LOSS) for orphan in orphans)
+    proposal.warnings.extend(Finding(orphan.change) for orphan in orphans)
     return orphans
 
 

@@ -5,9 +5,12 @@ import copy
 
 import pytest
 
+from flota.cli.service.flags import changed_spec
 from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks.findings import of_deploy
 from flota.manager.controllers.stacks.planning import make_plan
+from flota.manager.operations.services.services import update_service
+from flota.manager.operations.swarm import git_sync
 from flota.manager.recovery.state import prepare_state
 from flota.manager.volumes.tracking import bind_tracker
 from flota.rpc.errors import FailedPrecondition
@@ -398,3 +401,21 @@ async def test_a_commit_that_switches_a_mount_to_an_existing_volume_says_so():
         await report(world, *nodes(world, "web"))
         await world.push(file(FOLDER, web=web(1)))
         assert "service shop_web: /a changes from /srv/a to the existing volume shop_a" in world.status.warnings
+
+
+@pytest.mark.parametrize("undo_drift", [False, True])
+@on_virtual_time
+async def test_a_commit_that_drops_a_volume_is_deployed_after_its_remedy(undo_drift):
+    async with swarm() as world:
+        await world.follow(file(web=web(1)), undo_drift=undo_drift)
+        await report(world, *nodes(world, "web"))
+        await world.push(file(web=""))
+        (mount,) = world.container().mounts
+        commands = [step.command for step in world.status.failure_diagnostic.steps if step.command]
+        assert commands == [f"flota service update --mount-rm {mount.target} shop_web", "flota stack sync shop"]
+        spec = changed_spec(world.store.services.by_name("shop_web").spec, {"mount_rm": [mount.target]}, {})
+        await world.do(update_service, "shop_web", spec)
+        await asyncio.sleep(10)
+        await world.do(git_sync.sync, "shop")
+        await asyncio.sleep(200)
+        assert (world.state, world.container().mounts) == (("synced", "c2"), [])

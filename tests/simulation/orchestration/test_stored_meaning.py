@@ -70,7 +70,7 @@ async def test_each_slot_keeps_its_volume_through_updates(slots_of_0_3, existing
         assert before.isdisjoint(world.task_ids("db"))
         assert volumes(world) == existing
         if len(slots_of_0_3) != 1:
-            await deploy(world, other="")
+            await deploy(world, other="command: other")
             await deploy(world, volumes=SLICED, db=PAIR)
             assert volumes(world) == existing
 
@@ -105,7 +105,8 @@ async def test_a_recovery_keeps_the_meaning_although_it_discards_the_tasks():
 async def test_a_deploy_warns_before_a_slot_gets_another_volume(replicas, changed, warning):
     declared = "a: {name: 'data{{.Service.Labels.tier}}'}, b: {}"
     async with swarm() as world:
-        await report(world, next(iter(world.store.nodes)).id, "data")
+        for name in ("data", "data2", "shop_b"):
+            await report(world, next(iter(world.store.nodes)).id, name)
         await deploy(world, volumes=declared, db=f"volumes: ['a:/data'], scale: {replicas}")
         warnings = await deploy(world, volumes=declared, db=changed)
         assert warning in warnings

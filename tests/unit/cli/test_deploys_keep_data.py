@@ -46,8 +46,8 @@ def docker(swarm, tmp_path):
 @pytest.fixture
 def send(client, flota, docker, tmp_path):
 
-    def send(services: str, *flags: str, rest: str = "") -> Ran:
-        file = write(tmp_path, f"version: '3.8'\nservices: {{{services}}}\nvolumes: {{data: }}\n{rest}")
+    def send(services: str, *flags: str, rest: str = "", volumes: str = "data: ") -> Ran:
+        file = write(tmp_path, f"version: '3.8'\nservices: {{{services}}}\nvolumes: {{{volumes}}}\n{rest}")
         flags = (*flags, "--resolve-image", "never")
         if client == "docker":
             return docker("stack", "deploy", "-c", str(file), *flags, "shop")
@@ -100,7 +100,7 @@ def test_a_renamed_writer_waits_and_says_for_what(swarm, send, flota):
     assert flota("service", "update", "-d", "--lost-after", "1m", "shop_db").status == 0
     assert send(f"pg: {WRITER}").status == 0
     (wait,) = lost_writers.bindings(Task(service_id=swarm.cluster.service("shop_pg").id), swarm.cluster.store)
-    assert wait.what == "shop_data"
+    assert wait.what == "volume shop_data"
     assert all(words in str(wait.obstacle) for words in ("service shop_db", "--prune", "declare both"))
     assert (send(f"pg: {WRITER}", "--prune").status, names(swarm)) == (0, ["pg"])
     assert swarm.cluster.service("shop_pg").spec.lost_after.duration.seconds == 60

@@ -207,8 +207,8 @@ async def test_every_way_to_drain_names_the_data_that_stays(clients: Clients) ->
         assert not await clients.cli(f"node update --availability pause {other}")
     path, command = f"/nodes/{node}/availability", f"node update --availability drain {node}"
     findings = (await clients.cli(f"{command} --dry-run")).splitlines()[:2]
-    assert findings[0].startswith("Warning: service shop_db: volume shop_path does not move: unless /srv/db is shared")
-    assert findings[1].startswith("Warning: no other node can take task shop_db.1")
+    assert findings[1].startswith("Warning: service shop_db: volume shop_path does not move: unless /srv/db is shared")
+    assert findings[0].startswith("Warning: no other node can take task shop_db.1")
     shown = [await clients.page(path, availability="drain")]
     assert clients.store.nodes.get(node).spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
 

@@ -15,4 +15,4 @@ async def test_the_warning_is_given_while_another_service_has_yet_to_leave_the_n
     )
     tasks = task("d", "n1", of="db", spec__container__mounts=MOUNTS), task("b", "n2", of="batch")
     store = store_of(node("n1"), node("n2"), after, service("batch", "node.id==n1"), *tasks)
-    assert [finding.severity for finding in await data.of_tasks(store, Change(before, after))] == [Severity.DATA_LOSS]
+    assert [finding.severity for finding in await data.of_tasks(store, Change(before, after))] == [Severity.WARNING]

@@ -102,9 +102,9 @@ def world(swarm, tmp_path):
 
 async def test_an_operator_removes_all_states_of_the_volumes_that_any_deploy_has_mounted(world):
     await world.run("shop", file("name: first"), "ben")
-    await world.put("first")
     for number in range(KEPT):
         await world.run("shop", file(f"name: unused{number}"), "ben")
+    await world.put("first")
     await world.run("shop", file("", "name: 'shop_slot-{{.Task.Slot}}'", "", secret="x-generate: true"), "ben")
     await world.put("shop_v0", "shop_v0.diverged-2", "shop_slot-1", "shop_slot-12")
     await world.put("shop_v2", stack="")

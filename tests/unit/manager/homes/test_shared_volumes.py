@@ -38,7 +38,7 @@ HAS_DATA, IS_NEW = "volume data, whose data is on a", "max_replicas_per_node: 1"
     limit_beside_data=("remove max_replicas_per_node", DB, changed(TWO, **LIMIT)),
     limit_beside_data_of_another=(HAS_DATA, changed(NEW, **LIMIT), changed(TWO, **LIMIT)),
     first_member_had_the_limit=("", changed(DB, **LIMIT), changed(TWO, **LIMIT)),
-    affinity_without_a_directory=(IS_NEW, None, service("db", "new,affinity=node", replicas=2)),
+    affinity_without_a_directory=("", None, service("db", "new,affinity=node", replicas=2)),
     no_node_yet=(IS_NEW, None, service("db", "new", replicas=2, where="node.labels.db==yes")),
     other_replicas_without_a_node=(IS_NEW, None, NEW, service("web", "new", replicas=2, shared_volumes=["new"])),
     unchanged=("", TWO, TWO),
