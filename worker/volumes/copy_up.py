@@ -1,12 +1,14 @@
 """Copies an image's directory into a new volume. It is a separate program that chroots into the volume.
 
-    python -m flota.worker.volumes.copy_up CONTENT TOKEN VOLUME [USER-NAMESPACE]
+    python -m flota.worker.volumes.copy_up [--merge] CONTENT TOKEN VOLUME [USER-NAMESPACE]
 
 Owners, modes, extended attributes, times, hard links and holes are kept. Other containers may already use the volume.
 Their symlinks cannot escape the chroot, and their files are not overwritten.
 
 The copy is made in a temporary directory inside the volume, which is renamed when it is complete. Its entries are then
 moved to the volume's root. Both names of that directory contain TOKEN, and nothing outside it is ever deleted.
+
+With --merge, the volume need not be empty: a container that has yet to start has made its mount points there.
 """
 
 import errno
@@ -37,27 +39,27 @@ def has_data(directory: str | os.PathLike[str]) -> bool:
         return any(not entry.name.startswith(_PREFIX) for entry in entries)
 
 
-def fill(content: int, token: str) -> None:
+def fill(content: int, token: str, *, merges: bool = False) -> None:
     """Fill the root directory if it is empty, or finish the attempt with the same token. Raises OSError."""
     partial, whole = f"/{_PREFIX}{token}.partial", f"/{_PREFIX}{token}"
     if _exists(partial):
         shutil.rmtree(partial)
     if not _exists(whole):
-        if has_data("/"):
+        if not merges and has_data("/"):
             return
         os.mkdir(partial, 0o700)
         try:
             os.chdir(partial)
             _copy_tree(content)
             os.chdir("/")
-            if has_data("/"):
+            if not merges and has_data("/"):
                 return
             copy_attributes(content, "/")
             os.rename(partial, whole)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
     for name in os.listdir(whole):
-        _move(f"{whole}/{name}", f"/{name}")
+        (_merge if merges else _move)(f"{whole}/{name}", f"/{name}")
     shutil.rmtree(whole)
     set_time("/", os.fstat(content).st_mtime_ns)
 
@@ -81,6 +83,17 @@ def _move(source: str, target: str) -> None:
     except OSError:
         if not _exists(target):
             os.rename(source, target)
+
+
+def _merge(source: str, target: str) -> None:
+    """Like `_move`, but fill a directory that exists. Replacing it would detach the mounts on it and below it."""
+    if not (_exists(target) and all(stat.S_ISDIR(os.lstat(path).st_mode) for path in (source, target))):
+        _move(source, target)
+        return
+    for name in os.listdir(source):
+        _merge(f"{source}/{name}", f"{target}/{name}")
+    with Closing(os.open(source, _DIRECTORY)) as original, Closing(os.open(target, _DIRECTORY)) as directory:
+        copy_attributes(original, directory)
 
 
 def _copy_tree(content: int) -> None:
@@ -155,11 +168,13 @@ def _copy_part(source: int, target: int, offset: int, size: int) -> None:
 
 
 if __name__ == "__main__":
+    has_flag = sys.argv[1] == "--merge"
+    arguments = sys.argv[1 + has_flag :]
     try:
-        opened = os.open(sys.argv[1], _DIRECTORY)
+        opened = os.open(arguments[0], _DIRECTORY)
         os.umask(0)
-        enter(*sys.argv[3:])
-        fill(opened, sys.argv[2])
+        enter(*arguments[2:])
+        fill(opened, arguments[1], merges=has_flag)
     except OSError as failure:
         print(failure, file=sys.stderr)
         sys.exit(1)

@@ -21,16 +21,17 @@ _MARKER = "filling"
 _COPY_LIMIT = 3600.0
 
 
-async def copy_up(content: Path, data: Path, users: UserNamespace | None = None) -> None:
+async def copy_up(content: Path, data: Path, users: UserNamespace | None = None, *, merges: bool = False) -> None:
     """Copy an image's directory, with all attributes, into an empty one. Raises ContainerError, OSError.
 
     `users` is the container's user namespace. An interrupted copy is completed, unless other files have appeared.
+    With `merges`, the directory may have entries, which stay.
     """
     marker = data.parent / _MARKER
-    token = await network_shares.call(data, partial(_begin_filling, content, data, marker))
+    token = await network_shares.call(data, partial(_begin_filling, content, data, marker, merges))
     if not token:
         return
-    command = [sys.executable, "-P", "-m", _COPY_UP, str(content), token, str(data)]
+    command = [sys.executable, "-P", "-m", _COPY_UP, *["--merge"] * merges, str(content), token, str(data)]
     if users is not None and (seen := users.inside(data)) != data:
         command[-1:] = [str(seen), str(users.path)]
     try:
@@ -53,14 +54,14 @@ def note_seed(content: Path, data: Path) -> None:
         storage_markers.note_seeded(data.parent)
 
 
-def _begin_filling(content: Path, data: Path, marker: Path) -> str:
+def _begin_filling(content: Path, data: Path, marker: Path, merges: bool) -> str:
     """Return the token of the copy to start or resume; empty if there is nothing to do."""
     if not is_dir(content):
         return ""
     # Earlier releases wrote an empty marker. Their partial copy looks like a user's files, so it is kept.
     if exists(marker) and (token := marker.read_text()):
         return token
-    if has_data(data):
+    if not merges and has_data(data):
         return ""
     token = secrets.token_hex(8)
     write_durably(marker, token.encode())

@@ -87,7 +87,7 @@ def has_writes(data: Path) -> bool:
 
 def would_hide(source: Path, volume: Path) -> bool:
     """Whether the volume has other files than an interrupted copy of `source`, which holds some. Raises OSError."""
-    return has_data(volume) and not is_being_filled(volume) and holds_files(source)
+    return holds_files(volume) and not is_being_filled(volume) and holds_files(source)
 
 
 def is_kept(task: Task) -> bool:
@@ -125,7 +125,7 @@ def _inherit(container: Container, places: Places) -> dict[str, str]:
                 lost_after = setting("--lost-after", "x-flota.lost_after")
                 raise BadContainer(loss + "; to start without them, give the service its own " + lost_after)
         elif mount is not None:
-            is_free = may_receive(mount) and not _has_entries(places.data(NAMED + mount.source))
+            is_free = may_receive(mount) and not holds_files(places.data(NAMED + mount.source))
             if is_free and not directory.startswith(NAMED):
                 kept[path] = NAMED + mount.source
             elif not directory.startswith(NAMED) and holds_files(data):

@@ -61,7 +61,8 @@ class KeptFiles:
             async with self._volumes.lock(name):
                 if await self._in_thread(partial(image_volumes.would_hide, source, target)):
                     raise BadContainer(f"volume {name} has files, which would hide those of the image's VOLUME")
-                await copy_up(source, target)
+                # The container has made the mount points of its other mounts in the volume.
+                await copy_up(source, target, merges=True)
         except OSError as error:
             raise ContainerError(f"volume {name} could not be filled: {error}") from None
 

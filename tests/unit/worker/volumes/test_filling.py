@@ -31,15 +31,26 @@ def data(tmp_path, synced, no_open_files):
     return path
 
 
-def fill(image, data):
+def fill(image, data, **options):
     """Fill the volume in this process, so that a test can inject faults."""
     with tree.opened(image) as content, tree.opened(Path("/")) as root, chdir(data):
         os.chroot(".")
         try:
-            copy_up.fill(content, "token")
+            copy_up.fill(content, "token", **options)
         finally:
             os.fchdir(root)
             os.chroot(".")
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("merges", [True, False])
+def test_only_a_merge_fills_a_volume_around_its_mount_points(image, data, merges):
+    (data / "inner/uploads").mkdir(parents=True)
+    (image / "inner/config").write_text("kept")
+    inodes = [path.stat().st_ino for path in (data / "inner", data / "inner/uploads")]
+    fill(image, data, merges=merges)
+    assert [(data / name).exists() for name in ("rows", "inner/config")] == [merges] * 2
+    assert [path.stat().st_ino for path in (data / "inner", data / "inner/uploads")] == inodes
 
 
 @pytest.mark.needs("root")
