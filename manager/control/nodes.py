@@ -99,7 +99,7 @@ class Nodes(ControlBase):
             relabelled = Node()
             relabelled.CopyFrom(checked)
             relabelled.spec.CopyFrom(request.spec)
-            await check_labels(store, checked, relabelled, self._operations.volumes_on)
+            await check_labels(store, checked, relabelled, self._operations)
             check = self._operations.check_task
             findings = await node_findings.of_update(store, self._clock, checked, request.spec, facts, check)
 

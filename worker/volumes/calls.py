@@ -63,7 +63,12 @@ class VolumeCalls(EventSource):
             volume.services_unknown = bool(named.doubt) and ANONYMOUS not in volume.labels
         in_docker = await held_by_docker(request.names) if request.asks_docker else ()
         runs_project = bool(request.project) and await runs_handed_back(request.project, self.volumes.directory.parent)
-        return ListVolumesResponse(volumes=volumes, held_by_docker=in_docker, docker_runs_project=runs_project)
+        with_files = (
+            await asyncio.to_thread(self.volumes.identities.with_files, volumes) if request.checks_files else ()
+        )
+        return ListVolumesResponse(
+            volumes=volumes, held_by_docker=in_docker, docker_runs_project=runs_project, with_files=with_files
+        )
 
     async def RemoveVolume(self, request: RemoveVolumeRequest, context: Any) -> RemoveVolumeResponse:
         """Raises NotFound, FailedPrecondition (in use), Internal."""

@@ -147,6 +147,10 @@ class Identities:
             if self._outdated.get(volume.name) == volume:
                 shown.storage_fault, shown.is_empty = OLDER_THAN_COPY, False
 
+    def with_files(self, volumes: Iterable[types.Volume]) -> list[str]:
+        """Return the names of the volumes that are not known to be empty now. Blocks."""
+        return [one.name for one in volumes if one.options or not _inspect(self._directory / one.name)[1]]
+
     def have_changed(self) -> bool:
         """Whether, since `describe`, a disk was mounted or unmounted, or an empty or faulty volume has changed."""
         if self._mounted is None:

@@ -13,6 +13,7 @@ from flota.manager.homes.preflight.external_volumes import VolumesOn, found_on_n
 from flota.manager.homes.preflight.forecast import is_unknown, nodes_with_files
 from flota.manager.homes.states import lineages
 from flota.manager.operations.admission.change import Change
+from flota.manager.operations.operation import Operation, Operations
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.access.ownership import STACK
@@ -35,7 +36,7 @@ _QUOTED = "`{}`"
 
 
 class LeftVolume(NamedTuple):
-    """A volume with data that the next task of a slot would not mount."""
+    """A volume that the next task of a slot would not mount."""
 
     service: Service
     # The name of the service that has that task. It differs from the service's after a renaming.
@@ -58,9 +59,7 @@ class LeftVolume(NamedTuple):
         return bool(self.new_name) and is_plain and self.node.status.state == NodeState.NODE_STATE_READY
 
 
-async def check_deploy(
-    tables: ReadTables, changes: Sequence[Change], lost: Iterable[Service], volumes_on: VolumesOn | None
-) -> None:
+async def check_deploy(tables: ReadTables, changes: Sequence[Change], lost: Iterable[Service], op: Operation) -> None:
     """Raise FailedPrecondition if a deploy leaves data behind. `lost` are the services that its files lack."""
     left: list[LeftVolume] = []
     for before, after in changes:
@@ -73,8 +72,9 @@ async def check_deploy(
         await asyncio.sleep(0)
     # A volume that exists has been prepared by the user, or holds an earlier state.
     left = [one for one in left if not one.new_name or is_unknown(one.new_name, tables)]
-    if volumes_on is not None and (names := {one.new_name for one in left if one.new_name}):
-        created = await found_on_nodes(names, tables, volumes_on)
+    left = await _with_data(left, tables, op.volumes_with_files)
+    if op.volumes_on is not None and (names := {one.new_name for one in left if one.new_name}):
+        created = await found_on_nodes(names, tables, op.volumes_on)
         left = [one for one in left if one.new_name not in created]
     if left:
         raise FailedPrecondition(_refusal(left[:_MAX_NAMED], tables))
@@ -109,21 +109,40 @@ def _left_by(
         if keeps_name and (claim.source in sources or claim.source in taken_over):
             continue
         for slot in _slots(service, claim, tables):
-            old = example_task(service, slot)
-            nodes = (
-                tables.nodes if claim.scope is Scope.NODE else nodes_with_files(expand(claim.source, old, None), tables)
-            )
-            for node in nodes:
+            for node in _nodes(service, claim, slot, tables):
                 yield from _left_on(node, node, service, spec, claim, slot)
+
+
+def _nodes(service: Service, claim: Claim, slot: int, tables: ReadTables) -> list[Node]:
+    """Return the nodes that have the data of the slot's volume, or else those on which it may have begun."""
+    if claim.scope is Scope.NODE:
+        return list(tables.nodes)
+    if holders := nodes_with_files(expand(claim.source, example_task(service, slot), None), tables):
+        return holders
+    node_ids = {
+        task.node_id for task in tables.tasks.by("service", service.id) if task.slot == slot or not claim.is_per_slot
+    }
+    return list(filter(None, map(tables.nodes.get, sorted(node_ids))))
+
+
+async def _with_data(left: list[LeftVolume], tables: ReadTables, ask: VolumesOn | None) -> list[LeftVolume]:
+    """Omit the volumes without files. The nodes are asked, as a report of an empty volume may be a heartbeat old."""
+    reports = [lineages.reported(one.node, one.name) for one in left]
+    doubtful = [one for one, report in zip(left, reports, strict=True) if report is None or report.is_empty]
+    names, nodes = {one.name for one in doubtful}, list({one.node.id: one.node for one in doubtful}.values())
+    empty = names - await found_on_nodes(names, tables, ask, nodes) if doubtful and ask is not None else names
+    return [
+        one
+        for one, report in zip(left, reports, strict=True)
+        if one.name not in empty or (report is not None and not report.is_empty)
+    ]
 
 
 def _left_on(
     node: Node, new_node: Node, service: Service, spec: ServiceSpec, claim: Claim, slot: int
 ) -> Iterator[LeftVolume]:
-    """Yield the slot's volume on the node, if it has files, and a task of `spec` on `new_node` lacks it."""
+    """Yield the slot's volume on the node, if a task of `spec` on `new_node` lacks it."""
     name = expand(claim.source, example_task(service, slot, node.id), node)
-    if (volume := lineages.reported(node, name)) is None or volume.is_empty:
-        return
     task, mounts, target = (
         example_task(service, slot, node.id, spec),
         spec.task.container.mounts,
@@ -185,7 +204,7 @@ def _creation(left: LeftVolume) -> str:
     return f"flota volume create --node {shell_words(node_name(left.node), left.new_name)}"
 
 
-async def check_labels(tables: ReadTables, node: Node, changed: Node, volumes_on: VolumesOn | None) -> None:
+async def check_labels(tables: ReadTables, node: Node, changed: Node, op: Operations) -> None:
     """Raise FailedPrecondition if the node's new labels replace a volume that has data with one that it lacks."""
     if node.spec.annotations.labels == changed.spec.annotations.labels:
         return
@@ -195,9 +214,10 @@ async def check_labels(tables: ReadTables, node: Node, changed: Node, volumes_on
             for slot in _slots(service, claim, tables):
                 left += _left_on(node, changed, service, service.spec, claim, slot)
             await asyncio.sleep(0)
+    left = await _with_data(left, tables, op.volumes_with_files)
     missing = {one.new_name for one in left if lineages.reported(node, one.new_name) is None}
-    if missing and volumes_on is not None:
-        missing -= await found_on_nodes(missing, tables, volumes_on, [node])
+    if missing and op.volumes_on is not None:
+        missing -= await found_on_nodes(missing, tables, op.volumes_on, [node])
     if left := [one for one in left if one.new_name in missing][:_MAX_NAMED]:
         facts = "; ".join(
             f"service {one.successor} would start without the data of volume {one.name} at {one.target}" for one in left

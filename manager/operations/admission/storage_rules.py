@@ -74,7 +74,7 @@ async def left_data(proposal: Proposal) -> None:
 async def left_volumes(proposal: Proposal) -> None:
     """Refuse a file that drops or swaps a volume with data. Docker's client shows no renaming."""
     pruned = [before for before, after in proposal.changes if before is not None and after is None]
-    await check_deploy(proposal.tx, proposal.changes, [*pruned, *proposal.lost.services], proposal.op.volumes_on)
+    await check_deploy(proposal.tx, proposal.changes, [*pruned, *proposal.lost.services], proposal.op)
 
 
 @whole

@@ -114,6 +114,12 @@ async def volumes_on(nodes: NodeCalls, node_id: str, names: Collection[str]) -> 
     return [volume.name for volume in answer.volumes]
 
 
+async def volumes_with_files(nodes: NodeCalls, node_id: str, names: Collection[str]) -> list[str]:
+    """Ask a node which of these volumes have files. Raises FlotaError."""
+    request = ListVolumesRequest(names=names, checks_files=True)
+    return list((await nodes.ask(node_id, f"{_SERVICE}ListVolumes", request, ListVolumesResponse)).with_files)
+
+
 async def docker_runs_project(nodes: NodeCalls, node_id: str, project: str) -> bool:
     """Ask a node whether its Docker runs a project that was handed back. Raises FlotaError."""
     # `names` only keeps the answer short.

@@ -2131,6 +2131,7 @@ class ListVolumesRequest(_message.Message):
     ASKS_DOCKER_FIELD_NUMBER: _builtins.int
     PROJECT_FIELD_NUMBER: _builtins.int
     WITHOUT_HOLES_FIELD_NUMBER: _builtins.int
+    CHECKS_FILES_FIELD_NUMBER: _builtins.int
     sizes: _builtins.bool
     """Include the volumes' sizes, which is slow."""
     asks_docker: _builtins.bool
@@ -2139,6 +2140,8 @@ class ListVolumesRequest(_message.Message):
     """Also report whether this Compose project has returned to the node's Docker, and runs there."""
     without_holes: _builtins.bool
     """With `sizes`: do not count the holes of sparse files."""
+    checks_files: _builtins.bool
+    """Fill `with_files`."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """List only these volumes; empty = all."""
@@ -2151,10 +2154,11 @@ class ListVolumesRequest(_message.Message):
         asks_docker: _builtins.bool = ...,
         project: _builtins.str = ...,
         without_holes: _builtins.bool = ...,
+        checks_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_docker", b"asks_docker", "names", b"names", "project", b"project", "sizes", b"sizes", "without_holes", b"without_holes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asks_docker", b"asks_docker", "checks_files", b"checks_files", "names", b"names", "project", b"project", "sizes", b"sizes", "without_holes", b"without_holes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2167,6 +2171,7 @@ class ListVolumesResponse(_message.Message):
     VOLUMES_FIELD_NUMBER: _builtins.int
     HELD_BY_DOCKER_FIELD_NUMBER: _builtins.int
     DOCKER_RUNS_PROJECT_FIELD_NUMBER: _builtins.int
+    WITH_FILES_FIELD_NUMBER: _builtins.int
     docker_runs_project: _builtins.bool
     """The request's project was handed back, and Docker runs it."""
     @_builtins.property
@@ -2175,16 +2180,21 @@ class ListVolumesResponse(_message.Message):
     def held_by_docker(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With asks_docker: those of `names` that Docker has. Empty if Docker does not answer."""
 
+    @_builtins.property
+    def with_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of the volumes that have other files than their image's, or driver options. Nodes of 0.11.0 name none."""
+
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[_types_pb2.Volume] | None = ...,
         held_by_docker: _abc.Iterable[_builtins.str] | None = ...,
         docker_runs_project: _builtins.bool = ...,
+        with_files: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["docker_runs_project", b"docker_runs_project", "held_by_docker", b"held_by_docker", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["docker_runs_project", b"docker_runs_project", "held_by_docker", b"held_by_docker", "volumes", b"volumes", "with_files", b"with_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -90,6 +90,19 @@ def test_an_empty_volume_a_read_one_and_a_cache_may_go(swarm, deploy, before, is
     assert deploy(db(after)).status == 0
 
 
+@CLIENTS
+@pytest.mark.parametrize("has_files", [True, False])
+def test_the_node_is_asked_about_a_volume_that_it_has_reported_as_empty(swarm, deploy, has_files):
+    async def volumes_with_files(node_id, asked):
+        return asked if has_files else []
+
+    deploy(db("data:/data"))
+    report(swarm, is_empty=True)
+    swarm.run(swarm.cluster.add_task("shop_db", 1, manager(swarm).id))
+    swarm.operations.volumes_with_files = volumes_with_files
+    assert deploy(db()).status == has_files
+
+
 @FLOTA
 def test_one_remedy_covers_the_volumes_of_all_slots_and_paths(swarm, flota, deploy):
     deploy("db: {image: db, volumes: ['slot:/data', 'nfs:/share'], deploy: {replicas: 2}}")
