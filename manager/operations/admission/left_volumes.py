@@ -14,7 +14,7 @@ from flota.manager.homes.preflight.forecast import is_unknown, nodes_with_files
 from flota.manager.homes.states import lineages
 from flota.manager.operations.admission.change import Change
 from flota.manager.operations.operation import Operation, Operations
-from flota.manager.store import ReadTables
+from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
@@ -25,6 +25,7 @@ from flota.specs.services.task_templates import example_task, expand
 from flota.specs.task_states import is_replica
 from flota.specs.volumes.claims import Claim, Scope, claims_of
 from flota.specs.volumes.image_volumes import is_disposable, mount_at, target_of
+from flota.stacks.records import unpack
 from flota.stacks.successors import program_of
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -33,6 +34,10 @@ from flota.v1.types_pb2 import Mount, NodeState, OnLoss
 # The volumes that one refusal names. The next attempt names the others.
 _MAX_NAMED = 4
 _QUOTED = "`{}`"
+
+
+# A lost service, the added one with its program, and the sources that any added service writes to.
+type _Renaming = tuple[Service, ServiceSpec, set[str]]
 
 
 class LeftVolume(NamedTuple):
@@ -59,7 +64,7 @@ class LeftVolume(NamedTuple):
         return bool(self.new_name) and is_plain and self.node.status.state == NodeState.NODE_STATE_READY
 
 
-async def check_deploy(tables: ReadTables, changes: Sequence[Change], lost: Iterable[Service], op: Operation) -> None:
+async def check_deploy(tables: Transaction, changes: Sequence[Change], lost: Iterable[Service], op: Operation) -> None:
     """Raise FailedPrecondition if a deploy leaves data behind. `lost` are the services that its files lack."""
     left: list[LeftVolume] = []
     for before, after in changes:
@@ -67,7 +72,8 @@ async def check_deploy(tables: ReadTables, changes: Sequence[Change], lost: Iter
             left += _left_by(before, after.spec, tables)
             await asyncio.sleep(0)
     added = [after.spec for before, after in changes if before is None and after is not None]
-    for former, spec, mounted in await asyncio.to_thread(_renamings, lost, added) if added else ():
+    renamings = await asyncio.to_thread(_renamings, lost, added) if added else []
+    for former, spec, mounted in await _newly_lost(renamings, tables) if renamings else ():
         left += _left_by(former, spec, tables, mounted)
         await asyncio.sleep(0)
     # A volume that exists has been prepared by the user, or holds an earlier state.
@@ -80,11 +86,25 @@ async def check_deploy(tables: ReadTables, changes: Sequence[Change], lost: Iter
         raise FailedPrecondition(_refusal(left[:_MAX_NAMED], tables))
 
 
-def _renamings(lost: Iterable[Service], added: Sequence[ServiceSpec]) -> list[tuple[Service, ServiceSpec, set[str]]]:
-    """Pair each lost service with an added one that has its program. Add the volumes that any added service writes."""
+def _renamings(lost: Iterable[Service], added: Sequence[ServiceSpec]) -> list[_Renaming]:
+    """Pair each lost service with an added one that has its program."""
     by_program = {program_of(spec): spec for spec in reversed(added)}
     mounted = {source for spec in added for source in claims_of(spec).written.sources}
     return [(one, spec, mounted) for one in lost if (spec := by_program.get(program_of(one.spec))) is not None]
+
+
+async def _newly_lost(renamings: list[_Renaming], tables: Transaction) -> list[_Renaming]:
+    """Omit the services that an earlier deploy has lost already, and left running."""
+    stack = renamings[0][0].spec.annotations.labels.get(STACK, "")
+    last = max(tables.stack_revisions.by("stack", stack), key=lambda one: one.number, default=None)
+    if last is None or (revision := await asyncio.to_thread(unpack, last.content)) is None:
+        return renamings
+    names = {spec.annotations.name for spec in revision.services}
+    return [
+        (former, spec, mounted)
+        for former, spec, mounted in renamings
+        if former.spec.annotations.name in names or former.meta.created_index > last.meta.version.index
+    ]
 
 
 def _data_volumes(service: Service) -> list[Claim]:
@@ -156,7 +176,7 @@ def _left_on(
         yield LeftVolume(service, spec.annotations.name, name, node, target, mount, new_name)
 
 
-def _refusal(left: Sequence[LeftVolume], tables: ReadTables) -> Diagnostic:
+def _refusal(left: Sequence[LeftVolume], tables: Transaction) -> Diagnostic:
     steps = [offer(command, _QUOTED) for command in _commands(left)]
     stack = left[0].service.spec.annotations.labels.get(STACK, "")
     if tables.followed_stacks.by_name(stack) is not None:

@@ -142,10 +142,10 @@ def new_task(service: Service, world: World) -> Task:
     volumes = (
         claims_of(spec).volumes.mounts if task.runs_service_steps else release_volumes(service, task, world.tables)
     )
-    if volumes:
-        stay_with_replicas(task, world.tables)
     make_command(task, spec.release.command, checks_files=checks_files)
-    give_volumes(task, volumes)
+    if volumes:
+        give_volumes(task, volumes)
+        stay_with_replicas(task, world.tables)
     if checks_files:
         leave_image_volumes_out(task, unshared_paths(service, world.tables))
     del container.pre_start[:], container.post_start[:], container.pre_stop[:]

@@ -4,10 +4,10 @@ The command exists to change the service's data, so it runs on the data's home, 
 A volume of which the replicas have several directories is left out, as the command could change only one of them.
 """
 
+from flota.manager.eligibility.eligibility import why_excluded
 from flota.manager.homes.placement import homes, image_volumes
 from flota.manager.orchestrator.model.tasks import is_active
 from flota.manager.store import ReadTables, tasks_of
-from flota.specs.constraints import constraints_hold
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import REPLICAS
@@ -29,7 +29,7 @@ def release_volumes(service: Service, task: Task, tables: ReadTables) -> list[Mo
     # A new volume must be empty when it receives the files of the image's VOLUME from the replica.
     receiving = image_volumes.paths_at_risk(image_volumes.holder_of(service, tables), spec.task)
     local = homes.local_volumes(task, tables)
-    followed = {name for _, name, _, _ in homes.followed_volumes(task, tables)}
+    followed = {claim.name for claim in homes.volume_claims(task, tables)}
 
     def is_common(claim: Claim) -> bool:
         if is_global(spec):
@@ -44,20 +44,13 @@ def release_volumes(service: Service, task: Task, tables: ReadTables) -> list[Mo
 def stay_with_replicas(task: Task, tables: ReadTables) -> None:
     """Adjust the constraints of a task that gets volumes, so that it runs where the replicas have their data."""
     replicas = filter(runs_or_will_run, tasks_of(tables, task.service_id, REPLICAS))
-    placed = [(one, node) for one in replicas if (node := tables.nodes.get(one.node_id)) is not None]
-    allowed = [binding.node_ids for binding in homes.volume_bindings(task, tables)]
+    nodes = list(filter(None, (tables.nodes.get(one.node_id) for one in replicas)))
     constraints = task.spec.placement.constraints
-    for replica, node in placed:
-        if allowed and all(node.id in ids for ids in allowed) and not constraints_hold(task, node):
+    if allowed := [binding.node_ids for binding in homes.volume_bindings(task, tables)]:
+        if any(all(node.id in ids for ids in allowed) and why_excluded(task, node, tables) for node in nodes):
             # The volumes cannot move first, because the replicas keep their constraints until the command succeeds.
-            constraints[:] = replica.spec.placement.constraints
-            return
-        if (
-            not allowed
-            and any(homes.followed_volumes(task, tables))
-            and is_active(node)
-            and constraints_hold(task, node)
-        ):
-            # The command gives new volumes their home. The replica may be tied to its node by other data.
-            constraints.append(f"node.id=={node.id}")
-            return
+            del constraints[:]
+    elif any(homes.volume_claims(task, tables)):
+        # The command gives new volumes their home, and a replica may be tied to its node by other data.
+        usable = [node for node in nodes if is_active(node) and not why_excluded(task, node, tables)]
+        constraints.extend(f"node.id=={node.id}" for node in usable[:1])

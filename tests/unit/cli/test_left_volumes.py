@@ -98,7 +98,7 @@ def test_the_node_is_asked_about_a_volume_that_it_has_reported_as_empty(swarm, d
 
     deploy(db("data:/data"))
     report(swarm, is_empty=True)
-    swarm.run(swarm.cluster.add_task("shop_db", 1, manager(swarm).id))
+    swarm.run(swarm.cluster.add_task("shop_db", 1, "m1"))
     swarm.operations.volumes_with_files = volumes_with_files
     assert deploy(db()).status == has_files
 
@@ -137,6 +137,15 @@ def test_a_service_may_be_removed_or_renamed_beside_its_volume(swarm, deploy, se
     deploy(db("data:/data"))
     report(swarm)
     assert deploy(services, "--prune").status == 0
+
+
+@FLOTA
+def test_a_service_that_an_earlier_file_has_lost_is_not_taken_for_renamed(swarm, deploy):
+    web = db(name="web", image="app")
+    deploy(f"{web}, {db('data:/data')}")
+    report(swarm)
+    assert deploy(web.replace("app", "'app:2'")).status == 0
+    assert deploy(f"{web}, {db('other:/data', name='pg')}").status == 0
 
 
 @FLOTA

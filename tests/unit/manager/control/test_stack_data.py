@@ -8,6 +8,7 @@ from flota.manager.controllers.stacks.admission import Submission
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.controllers.stacks.runner import Runner
 from flota.manager.homes.placement.stack_volumes import matches
+from flota.manager.operations.services.services import remove_service
 from flota.manager.volumes.commands.stack_data import StackData
 from flota.rpc.errors import FailedPrecondition, PermissionDenied, Unavailable
 from flota.specs.access.ownership import SHARED, STACK
@@ -102,9 +103,10 @@ def world(swarm, tmp_path):
 
 async def test_an_operator_removes_all_states_of_the_volumes_that_any_deploy_has_mounted(world):
     await world.run("shop", file("name: first"), "ben")
+    await world.put("first")
+    await world.swarm.do("ben", remove_service, "shop_db")
     for number in range(KEPT):
         await world.run("shop", file(f"name: unused{number}"), "ben")
-    await world.put("first")
     await world.run("shop", file("", "name: 'shop_slot-{{.Task.Slot}}'", "", secret="x-generate: true"), "ben")
     await world.put("shop_v0", "shop_v0.diverged-2", "shop_slot-1", "shop_slot-12")
     await world.put("shop_v2", stack="")
