@@ -4,7 +4,6 @@ import os
 import pty
 import re
 import signal
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
