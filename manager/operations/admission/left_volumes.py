@@ -33,7 +33,7 @@ from flota.v1.types_pb2 import Mount, NodeState, OnLoss
 
 # The volumes that one refusal names. The next attempt names the others.
 _MAX_NAMED = 4
-_QUOTED = "`{}`"
+_RUN = "run `{}`"
 
 
 # A lost service, the added one with its program, and the sources that any added service writes to.
@@ -177,15 +177,15 @@ def _left_on(
 
 
 def _refusal(left: Sequence[LeftVolume], tables: Transaction) -> Diagnostic:
-    steps = [offer(command, _QUOTED) for command in _commands(left)]
+    steps = [offer(command, _RUN) for command in _commands(left)]
     stack = left[0].service.spec.annotations.labels.get(STACK, "")
     if tables.followed_stacks.by_name(stack) is not None:
-        steps.append(offer(f"flota stack sync {shell_words(stack)}", _QUOTED))
+        steps.append(offer(f"flota stack sync {shell_words(stack)}", _RUN))
     text = "; ".join(dict.fromkeys(map(_in_words, left))) + ": to keep the data, mount that volume there again"
     if any(one.is_renamed for one in left):
         text += "; to run both services, declare both"
     disposable = "; if it is disposable, " + " and ".join(dict.fromkeys(map(_as_disposable, left)))
-    return text + "; to go on without it, run " + joined(steps, " and then ") + disposable
+    return text + "; to go on without it, " + joined(steps, " and then ") + disposable
 
 
 def _in_words(left: LeftVolume) -> str:
@@ -242,7 +242,7 @@ async def check_labels(tables: ReadTables, node: Node, changed: Node, op: Operat
         facts = "; ".join(
             f"service {one.successor} would start without the data of volume {one.name} at {one.target}" for one in left
         )
-        steps = joined((offer(command, _QUOTED) for command in _commands(left)), " and then ")
+        steps = joined((offer(command, _RUN) for command in _commands(left)), " and then ")
         raise FailedPrecondition(
-            f"{facts}, because the node's labels are part of that name: to go on without it, first run " + steps
+            f"{facts}, because the node's labels are part of that name: to go on without it, first " + steps
         )

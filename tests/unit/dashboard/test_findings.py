@@ -354,3 +354,15 @@ async def test_a_dotenv_file_is_no_finding_of_lint(clients: Clients, tmp_path: P
     (tmp_path / ".env").write_text("WHO=ann")
     for command in ("lint", "config"):
         assert not await clients.cli(f"stack {command} -c compose.yml", "services: {a: {image: 'a:1', user: $WHO}}")
+
+
+async def test_the_editor_refuses_a_dropped_volume_with_a_remedy_in_the_file(clients: Clients) -> None:
+    async def volumes_with_files(node_id, names):
+        return names
+
+    await clients.deploy(file())
+    clients.daemon.operations.volumes_with_files = volumes_with_files
+    refused = await clients.page("/plan", name="shop", text=file(""))
+    assert all(words in refused for words in ("without the data of volume shop_a", "volumes: [/data]"))
+    assert "without it, press “Remove”" in await clients.page("/plan", name="shop", text=file("/srv/db:/data"))
+    assert 'name="plan"' in await clients.page("/plan", name="shop", text=file("/data"))
