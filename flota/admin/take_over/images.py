@@ -37,7 +37,9 @@ def _of_other_images(spec: ServiceSpec, image: DockerImage | None, facts: Facts)
     for container in containers_of(spec, facts):
         if not container.image_id or (image is not None and image.id == container.image_id):
             continue
-        if image_key(container.image_name) != image_key(name):
+        # Compose and flota may name a build differently, but the take-over loads it from Docker under either name.
+        is_loaded_build = image is not None and facts.stack.build_of(spec) is not None
+        if image_key(container.image_name) != image_key(name) and not is_loaded_build:
             yield f"the image is {container.image_name} in Docker, but {name} in flota"
         else:
             yield f"container {container.name} runs another version of {name} than flota will"
