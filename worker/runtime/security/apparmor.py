@@ -18,6 +18,7 @@ import structlog
 from flota.base.files import path_checks, small_files
 from flota.base.processes import blocking_programs
 from flota.worker.runtime.machine import is_system_service
+from flota.worker.runtime.security.seccomp import DENIED_FAMILIES
 
 _log = structlog.get_logger("runtime")
 NAME = "flota-default"
@@ -35,8 +36,7 @@ profile flota-default flags=(attach_disconnected, mediate_deleted) {
   capability,
   network,
   # seccomp cannot see the family of a socket that a 32-bit program opens through socketcall(2).
-  audit deny network alg,
-  audit deny network vsock,
+@DENIED_FAMILIES@
   unix,
   umount,
 
@@ -72,7 +72,9 @@ class NotLoaded(Exception):
 def profile(daemon: str = UNCONFINED) -> str:
     """The profile's text; `daemon` is the profile that the daemon itself runs under."""
     abi = f'\nabi "{_ABI}",' if path_checks.exists(_ABI) else ""
-    return abi + _PROFILE.replace("@DAEMON@", daemon)
+    # AppArmor has no name for DECnet.
+    rules = [f"  audit deny network {name.lower()}," for name in DENIED_FAMILIES if name != "DECnet"]
+    return abi + _PROFILE.replace("@DENIED_FAMILIES@", "\n".join(rules)).replace("@DAEMON@", daemon)
 
 
 def load() -> None:

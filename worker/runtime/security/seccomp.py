@@ -5,7 +5,7 @@ unlisted call, such as one from a newer kernel, fails with ENOSYS, so that progr
 which calls are allowed regardless of their arguments, so the length of the list does not slow programs down.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import lru_cache
 from typing import Any
 
@@ -18,7 +18,7 @@ _NEW_NAMESPACES = 0x7E020000
 # The last socket family of linux/socket.h, AF_MCTP. Larger numbers are denied, also because the kernel would ignore
 # their upper 32 bits.
 _LAST_FAMILY = 45
-_DENIED_FAMILIES = {
+DENIED_FAMILIES = {
     # Linux has removed these. Older kernels still load their unmaintained modules on demand.
     "AX25": 3, "IPX": 4, "APPLETALK": 5, "NETROM": 6, "ROSE": 11, "DECnet": 12, "ECONET": 19, "ATMSVC": 20, "IRDA": 23,
     "WANPIPE": 25, "ISDN": 34, "CAIF": 37,
@@ -27,6 +27,8 @@ _DENIED_FAMILIES = {
     # It bypasses network namespaces, and reaches the host of a virtual machine.
     "VSOCK": 40,
 }  # fmt: skip
+# Only AF_UNIX and AF_TIPC have pairs. For another family, socketpair(2) would load its module before it fails.
+_FAMILIES_WITH_PAIRS = (1, 30)
 # Allowed personality(2) values: Linux, 32-bit, old release number, both combined, and the query value.
 _PERSONALITIES = (0x0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)
 _ARCHITECTURES = {
@@ -52,8 +54,8 @@ def _profile(capabilities: frozenset[str], architecture: str) -> dict[str, Any]:
         # A filter cannot read clone3's flags, which are behind a pointer. Without a rule, clone3 fails with ENOSYS, and
         # libraries fall back to clone.
         _rule("SCMP_ACT_ERRNO", known - allowed - {"clone", "clone3"}),
-        *map(_socket_rule, range(_LAST_FAMILY + 1)),
-        _rule("SCMP_ACT_ERRNO", ["socket"], _argument("GT", _LAST_FAMILY)),
+        *_family_rules("socket", {*range(_LAST_FAMILY + 1)} - {*DENIED_FAMILIES.values()}),
+        *_family_rules("socketpair", _FAMILIES_WITH_PAIRS),
         *(_rule("SCMP_ACT_ALLOW", ["personality"], _argument("EQ", one)) for one in _PERSONALITIES),
     ]
     if _ADMIN not in capabilities:
@@ -66,9 +68,11 @@ def _profile(capabilities: frozenset[str], architecture: str) -> dict[str, Any]:
     return result
 
 
-def _socket_rule(family: int) -> dict[str, Any]:
-    action = "SCMP_ACT_ERRNO" if family in _DENIED_FAMILIES.values() else "SCMP_ACT_ALLOW"
-    return _rule(action, ["socket"], _argument("EQ", family))
+def _family_rules(call: str, allowed: Collection[int]) -> Iterator[dict[str, Any]]:
+    """Allow a call for these socket families, and deny it for all others."""
+    for family in range(max(allowed) + 1):
+        yield _rule("SCMP_ACT_ALLOW" if family in allowed else "SCMP_ACT_ERRNO", [call], _argument("EQ", family))
+    yield _rule("SCMP_ACT_ERRNO", [call], _argument("GT", max(allowed)))
 
 
 def _rule(action: str, names: Collection[str], *arguments: dict[str, Any]) -> dict[str, Any]:

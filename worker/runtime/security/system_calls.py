@@ -58,7 +58,7 @@ setfsuid setfsuid32 setfsgid setfsgid32 capget capset
 """
 
 _COMMUNICATION = """
-socketpair socketcall bind listen accept accept4 connect shutdown getsockname getpeername getsockopt setsockopt
+socketcall bind listen accept accept4 connect shutdown getsockname getpeername getsockopt setsockopt
 send sendto sendmsg sendmmsg recv recvfrom recvmsg recvmmsg recvmmsg_time64 pipe pipe2
 ipc shmget shmat shmdt shmctl semget semop semctl semtimedop semtimedop_time64 msgget msgsnd msgrcv msgctl
 mq_open mq_unlink mq_notify mq_getsetattr

@@ -302,6 +302,10 @@ def outcome(call: str, *held: str, argument: int = 0) -> str:
         ("socket", 1 << 32 | socket.AF_ALG, "SYS_ADMIN", "EPERM", "EPERM"),
         ("socket", 39, "SYS_ADMIN", "allowed", "allowed"),
         ("socket", socket.AF_VSOCK, "SYS_ADMIN", "EPERM", "EPERM"),
+        ("socketpair", socket.AF_UNIX, "SYS_ADMIN", "allowed", "allowed"),
+        ("socketpair", socket.AF_TIPC, "SYS_ADMIN", "allowed", "allowed"),
+        ("socketpair", socket.AF_AX25, "SYS_ADMIN", "EPERM", "EPERM"),
+        ("socketpair", socket.AF_ALG, "SYS_ADMIN", "EPERM", "EPERM"),
         ("personality", 0x0040000, "SYS_ADMIN", "ENOSYS", "ENOSYS"),
     ],
 )

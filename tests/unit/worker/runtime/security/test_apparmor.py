@@ -82,15 +82,17 @@ def test_the_profile_denies_mounts_and_allows_signals_from_the_daemon() -> None:
 
 
 @pytest.mark.needs("apparmor_parser")
-def test_the_profile_denies_the_kernels_ciphers_under_an_abi_with_network_rules(tmp_path, monkeypatch) -> None:
-    (abi := tmp_path / "3.0").write_text("network_v8 {af_mask {unix inet alg vsock\n}\n}\n")
+@pytest.mark.parametrize("family", ["alg", "ax25"])
+def test_the_profile_denies_socket_families_under_an_abi_with_network_rules(tmp_path, monkeypatch, family) -> None:
+    (abi := tmp_path / "3.0").write_text("network_v8 {af_mask {unix inet ax25 alg vsock\n}\n}\n")
     monkeypatch.setattr(apparmor, "_ABI", abi)
 
     def compiled(text: str) -> bytes:
         command = [PARSER, "--stdout", "--skip-cache", "--config-file=/dev/null", f"--kernel-features={abi}"]
         return subprocess.run(command, input=text.encode(), capture_output=True, check=True).stdout
 
-    assert compiled(apparmor.profile()) != compiled(apparmor.profile().replace("audit deny network alg,", ""))
+    assert compiled(apparmor.profile()) != compiled(apparmor.profile().replace(f"audit deny network {family},", ""))
+    assert "deny network inet" not in apparmor.profile()
 
 
 async def test_the_profile_is_loaded_again_when_it_is_missing(tmp_path, monkeypatch) -> None:
