@@ -19,6 +19,7 @@ from flota.base.processes.unused_memory import give_back_memory
 from flota.docker_api.backend import Backend
 from flota.docker_api.certificates import SwarmCertificates, tls_context
 from flota.docker_api.endpoints.routes import ROUTES
+from flota.docker_api.head_limit import MAX_HEAD_BYTES, with_head_limit
 from flota.docker_api.remote_users import ManagerHere, Visitors
 from flota.docker_api.server import application
 from flota.docker_api.tls_connections import TlsConnections
@@ -29,8 +30,6 @@ _log = structlog.get_logger("gateway")
 # Seconds for open requests to finish at shutdown.
 _GRACE = 1.0
 _LINE = 1 << 16
-# What Go's server, and thus Docker, reads of a request's head. dockerode repeats a whole spec in the query or a header.
-_MAX_HEAD_BYTES = (1 << 20) + 4096
 
 
 class Activity:
@@ -94,8 +93,8 @@ async def _runner(stack: AsyncExitStack, app: web.Application, idle: float) -> w
         handler_cancellation=True,
         shutdown_timeout=_GRACE,
         keepalive_timeout=idle,
-        max_line_size=_MAX_HEAD_BYTES,
-        max_field_size=_MAX_HEAD_BYTES,
+        max_line_size=MAX_HEAD_BYTES,
+        max_field_size=MAX_HEAD_BYTES,
     )
     await runner.setup()
 
@@ -130,7 +129,8 @@ async def _serve_others(
 
     def serve_one() -> asyncio.Protocol:
         assert runner.server is not None
-        return runner.server()
+        # Unlike the clients of the node's socket, these may be viewers, or users who have been removed.
+        return with_head_limit(runner.server())
 
     far = TlsConnections(context, serve_one)
     stack.push_async_callback(far.close)

@@ -3,6 +3,7 @@
 import re
 import shlex
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -183,3 +184,23 @@ def test_an_existing_docker_socket_is_not_replaced(lab: Lab) -> None:
     assert f"invalid --docker-socket '{DOCKER_SOCKET}': it exists already" in refused.stderr
     assert node.exec(["readlink", DOCKER_SOCKET]).stdout == "/run/flota/docker.sock\n"
     assert shlex.split(node.exec(["flota", "node", "ls", "-q"]).stdout)
+
+
+def test_the_headers_of_a_remote_request_have_a_megabyte_together(lab: Lab, tmp_path: Path) -> None:
+    script = """
+import http.client, ssl, sys
+address, tls = sys.argv[1:]
+context = ssl.create_default_context(cafile=f"{tls}/ca.pem")
+context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+context.load_cert_chain(f"{tls}/cert.pem", f"{tls}/key.pem")
+for count in (1, 4):
+    connection = http.client.HTTPSConnection(address, 2376, context=context)
+    try:
+        connection.request("GET", "/_ping", headers={f"X-{n}": "x" * (1 << 20) for n in range(count)})
+        print(connection.getresponse().status == 200)
+    except OSError:
+        print(False)
+"""
+    node = lab.nodes["m1"]
+    answer = node.exec([sys.executable, "-c", script, node.address, str(tmp_path / "tls")])
+    assert answer.stdout.split() == ["True", "False"]
