@@ -17,7 +17,7 @@ from flota.manager.operations.admission.admission import Stage, admit, admit_in_
 from flota.manager.operations.admission.change import Change, changes_in
 from flota.manager.operations.admission.image_volumes import keep_one_replica
 from flota.manager.operations.admission.proposal import Intent, Origin, Proposal
-from flota.manager.operations.images.registry_logins import ignored_login, stored_login
+from flota.manager.operations.images.registry_logins import ignored_login, previous_login, stored_login
 from flota.manager.operations.lookup import candidates, find
 from flota.manager.operations.services import runs, services, update_controls
 from flota.manager.operations.services.revisions import revision_of, rollback_warnings
@@ -28,6 +28,7 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound
 from flota.specs.findings import Finding, Severity, at_least, by_severity, to_message
+from flota.specs.images.registry_logins import without_empty_login
 from flota.specs.services.replicas import replicas_of
 from flota.specs.volumes.claims import Kind, claims_of
 from flota.stacks.last_deploys import DockerDeploy
@@ -269,6 +270,9 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
     if is_autoscaled and spec.replicated.replicas == replicas_of(stored):
         # Keep the stored replica count, because Docker clients send back the count that they were shown.
         spec.replicated.CopyFrom(stored.spec.replicated)
+    if request.prefers_previous_login and not without_empty_login(spec.task.container.registry_auth):
+        spec = copy.deepcopy(spec)
+        spec.task.container.registry_auth = previous_login(tx, op.caller_in(tx), spec.task.container.image, stored)
     origin = Origin(intent_of(tx, request), request.as_given, request.explicit_monitors, request.deployed_services)
     admit(Stage.REQUEST, Proposal(tx, op, origin, [Change(stored, Service(spec=spec))]))
     return services.update_service(tx, op, request.service_id, spec, request.version, origin)

@@ -35,7 +35,7 @@ from flota.base.timer_alignment import aligned
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
-from flota.v1.types_pb2 import ResourceRequirements
+from flota.v1.types_pb2 import ResourceRequirements, Throttle
 from flota.worker.files import private_directories
 from flota.worker.logs.rotation import Rotation, Rule
 from flota.worker.logs.shipping.shipper import Shipper
@@ -45,7 +45,7 @@ from flota.worker.runtime.cgroups.cgroups import Cgroups
 from flota.worker.runtime.cgroups.memory_groups import MemoryGroups, Shortage
 from flota.worker.runtime.cgroups.pause import Freezer
 from flota.worker.runtime.cgroups.usage import Gauges
-from flota.worker.runtime.configuration import cdi, debug_target, limits
+from flota.worker.runtime.configuration import cdi, debug_target, host_options, limits
 from flota.worker.runtime.configuration.exec_spec import Execution
 from flota.worker.runtime.container import (
     BadContainer,
@@ -373,8 +373,8 @@ class Runtime:
         """Resume a paused container. Raises ContainerError."""
         await self._freezer.thaw(container_id)
 
-    async def update(self, container_id: str, wanted: ResourceRequirements) -> None:
-        """Change a running container's limits. For a stopped container, only validate them.
+    async def update(self, container_id: str, wanted: ResourceRequirements, lifted: Sequence[Throttle] = ()) -> None:
+        """Change a running container's limits, and remove the I/O limits `lifted`. For a stopped one, only validate.
 
         Raises BadContainer (invalid limits), ContainerError.
         """
@@ -384,6 +384,8 @@ class Runtime:
             raise BadContainer(str(error)) from None
         if not self.runs(container_id):
             return
+        if lifted and "io" not in self.host.machine.missing_controllers:
+            resources |= host_options.without_limits(lifted)
         await self._program.update(container_id, resources, self._directories.paths(container_id).bundle)
         self._note_change()
         if not wanted.pids_limit:

@@ -171,6 +171,8 @@ class StandaloneContainer(SupervisedContainer):
                 self._stop_requested.set()
         if wanted.HasField("resources"):
             spec.resources.CopyFrom(wanted.resources)
+        for throttle in [one for one in self.record.options.throttles if one.kind in wanted.cleared_throttles]:
+            self.record.options.throttles.remove(throttle)
         self.record.asked = wanted.asked or self.record.asked
         self._save()
         self._record_event("update", self.record)

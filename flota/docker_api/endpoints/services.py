@@ -137,7 +137,7 @@ async def update(call: Call) -> web.StreamResponse:
     if rollback == "previous":
         request.rollback = UpdateServiceRequest.ROLLBACK_PREVIOUS
     else:
-        _check_login_source(call)
+        request.prefers_previous_login = _prefers_previous_login(call)
         given = await call.body()
         request.spec.CopyFrom(requests.service_spec(given))
         warnings += clean_service(request.spec)
@@ -167,11 +167,12 @@ async def update(call: Call) -> web.StreamResponse:
     return answer({"Warnings": [*warnings, *done.warnings] or None})
 
 
-def _check_login_source(call: Call) -> None:
-    """Refuse an update that asks for the previous spec's login. Before API 1.28, that was the only rollback."""
+def _prefers_previous_login(call: Call) -> bool:
+    """Read registryAuthFrom. Like Docker, check it only in a request without a login."""
     source = call.query("registryAuthFrom")
-    if source not in ("", "spec") and not call.registry_auth() and call.version >= (1, 28):
-        raise InvalidArgument.of("registryAuthFrom", source, "spec is needed, or else rollback=previous")
+    if source not in ("", "spec", "previous-spec") and not call.registry_auth():
+        raise InvalidArgument.of("registryAuthFrom", source, "spec or previous-spec is needed")
+    return source == "previous-spec"
 
 
 def _take_login(call: Call, spec: ServiceSpec) -> list[str]:

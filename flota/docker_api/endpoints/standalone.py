@@ -22,7 +22,6 @@ from flota.docker_api.translation.standalone import (
     update_of,
 )
 from flota.docker_api.translation.standalone_mounts import lenders
-from flota.docker_api.translation.unsupported import refuse_cleared_limits
 from flota.rpc.errors import InvalidArgument, NotFound, Unsupported, reason_of
 from flota.specs.containers.links import parse_link
 from flota.specs.docker_api import responses
@@ -222,10 +221,8 @@ async def rename(call: Call) -> web.StreamResponse:
 async def update(call: Call) -> web.StreamResponse:
     """Update a container's limits and restart policy. Omitted fields keep their values."""
     plain = await local_containers.find_plain(call, "update")
-    given = await call.body()
-    if call.version >= (1, 55):
-        refuse_cleared_limits(given, plain.options)
-    await call.backend.containers.UpdateContainer(update_of(plain, given))
+    request = update_of(plain, await call.body(), clears_throttles=call.version >= (1, 55))
+    await call.backend.containers.UpdateContainer(request)
     return answer({"Warnings": []})
 
 

@@ -156,7 +156,7 @@ def asked_to_remember(given: Fields, host: Fields, bare: Sequence[str] | None = 
     return json.dumps(kept, separators=(",", ":")).encode() if any(kept.values()) else b""
 
 
-def asked_after_update(plain: PlainContainer, changed: Mapping[str, int]) -> tuple[bytes, Fields]:
+def asked_after_update(plain: PlainContainer, changed: Mapping[str, Any]) -> tuple[bytes, Fields]:
     """Apply `changed` to the stored request's HostConfig. Return the serialized request and the new HostConfig."""
     host = as_asked(plain, "HostConfig") | dict(changed)
     kept = {"Config": config_as_asked(plain), "HostConfig": host}

@@ -14,7 +14,7 @@ from flota.docker_api.translation.container_inspected import environment
 from flota.docker_api.translation.containers import health_config
 from flota.docker_api.translation.fields import INT32, Fields
 from flota.docker_api.translation.host_config import asked_after_update, asked_to_remember
-from flota.docker_api.translation.host_options import host_options
+from flota.docker_api.translation.host_options import THROTTLES, host_options
 from flota.docker_api.translation.standalone_mounts import Lent, mounts
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.containers.container_settings import command_words, entrypoint_words
@@ -110,9 +110,10 @@ def _check_shared_network(given: Fields, host: Fields) -> None:
             raise InvalidArgument(f"conflicting options: {what}")
 
 
-def update_of(plain: PlainContainer, given: Fields) -> UpdateContainerRequest:
+def update_of(plain: PlainContainer, given: Fields, *, clears_throttles: bool = False) -> UpdateContainerRequest:
     """Convert the body of POST /containers/{id}/update. Fields that are 0 or absent keep their values.
 
+    With `clears_throttles`, an empty list removes the I/O limits of its kind, as in Docker since API 1.55.
     Raises InvalidArgument, Unsupported.
     """
     unsupported.refuse_of_update(given)
@@ -120,9 +121,12 @@ def update_of(plain: PlainContainer, given: Fields) -> UpdateContainerRequest:
     resources = request.resources
     resources.CopyFrom(plain.task.spec.resources)
     resources.limits.memory_bytes = given.number("Memory") or resources.limits.memory_bytes
-    if changed := {name: given.number(name) for name in ("CpuPeriod", "CpuQuota") if given.number(name)}:
-        request.asked, host = asked_after_update(plain, changed)
-        if host.number("CpuQuota"):
+    cleared = [name for name in THROTTLES if clears_throttles and given.raw(name) == []]
+    request.cleared_throttles.extend(THROTTLES[name] for name in cleared)
+    of_cpu = {name: given.number(name) for name in ("CpuPeriod", "CpuQuota") if given.number(name)}
+    if of_cpu or cleared:
+        request.asked, host = asked_after_update(plain, of_cpu | {name: [] for name in cleared})
+        if of_cpu and host.number("CpuQuota"):
             resources.limits.nano_cpus = _quota(host)
     resources.limits.nano_cpus = given.number("NanoCpus") or resources.limits.nano_cpus
     resources.reservations.memory_bytes = given.number("MemoryReservation") or resources.reservations.memory_bytes

@@ -24,7 +24,6 @@ from flota.specs.networks.network_options import (
     TRUE,
 )
 from flota.specs.syntax.security_options import security_options
-from flota.v1.containers_pb2 import HostOptions
 
 _OF_WINDOWS = ("CpuCount", "CpuPercent", "IOMaximumIOps", "IOMaximumBandwidth")
 # Name in HostConfig → values that change nothing.
@@ -89,13 +88,6 @@ def refuse_of_endpoint(endpoint: Fields) -> None:
 def refuse_of_update(given: Fields) -> None:
     """Check POST /containers/{id}/update. Raises Unsupported."""
     _refuse_others(given, {**_HOST, **_FIXED})
-
-
-def refuse_cleared_limits(given: Fields, options: HostOptions) -> None:
-    """Check an update of API 1.55 or later, in which an empty list removes a container's I/O limits."""
-    for name, kind in THROTTLES.items():
-        if given.raw(name) == [] and any(throttle.kind == kind for throttle in options.throttles):
-            _refuse(given, name, [])
 
 
 def refuse_of_bridge(given: Fields) -> None:

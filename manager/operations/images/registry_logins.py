@@ -7,6 +7,7 @@ from flota.rpc.auth.callers import Caller
 from flota.specs.findings import Finding
 from flota.specs.images.registry_logins import without_empty_login
 from flota.specs.rules.images import same_registry
+from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
 
@@ -25,6 +26,18 @@ def stored_login(image: str, stored: ServiceSpec | None) -> str:
     if stored is None or not same_registry(image, stored.task.container.image):
         return ""
     return stored.task.container.registry_auth
+
+
+def previous_login(tx: Transaction, caller: Caller, image: str, stored: Service) -> str:
+    """Return the login of the spec that Docker's clients see as PreviousSpec, if it is for the registry of `image`.
+
+    Only an admin gets the login of a spec with host access, as in `stack_login`.
+    """
+    is_repeated = stored.HasField("repeated_spec_version") and stored.repeated_spec_version == stored.spec_version
+    previous = stored.spec if is_repeated else stored.previous_spec
+    if not previous.task.container.registry_auth or (not is_admin(caller) and any(holds(tx, caller, previous))):
+        return ""
+    return stored_login(image, previous)
 
 
 def keep_admins_login(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec) -> None:

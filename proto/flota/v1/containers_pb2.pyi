@@ -582,6 +582,7 @@ class UpdateContainerRequest(_message.Message):
     UNLESS_STOPPED_FIELD_NUMBER: _builtins.int
     UNLINK_FIELD_NUMBER: _builtins.int
     ASKED_FIELD_NUMBER: _builtins.int
+    CLEARED_THROTTLES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unless_stopped: _builtins.bool
     """Applies only if `restart` is set. See PlainContainer.unless_stopped."""
@@ -597,6 +598,10 @@ class UpdateContainerRequest(_message.Message):
     def restart(self) -> _types_pb2.RestartPolicy:
         """Unset = unchanged."""
 
+    @_builtins.property
+    def cleared_throttles(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.Throttle.Kind.ValueType]:
+        """The kinds of I/O limits to remove."""
+
     def __init__(
         self,
         *,
@@ -606,10 +611,11 @@ class UpdateContainerRequest(_message.Message):
         unless_stopped: _builtins.bool = ...,
         unlink: _builtins.str = ...,
         asked: _builtins.bytes = ...,
+        cleared_throttles: _abc.Iterable[_types_pb2.Throttle.Kind.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resources", b"resources", "restart", b"restart"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "id", b"id", "resources", b"resources", "restart", b"restart", "unless_stopped", b"unless_stopped", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "cleared_throttles", b"cleared_throttles", "id", b"id", "resources", b"resources", "restart", b"restart", "unless_stopped", b"unless_stopped", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -782,6 +782,7 @@ class UpdateServiceRequest(_message.Message):
     EXPLICIT_MONITORS_FIELD_NUMBER: _builtins.int
     DEPLOYED_SERVICES_FIELD_NUMBER: _builtins.int
     GOES_BACK_FIELD_NUMBER: _builtins.int
+    PREFERS_PREVIOUS_LOGIN_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     rollback: Global___UpdateServiceRequest.Rollback.ValueType
     rollback_to: _builtins.int
@@ -794,6 +795,8 @@ class UpdateServiceRequest(_message.Message):
     @goes_back.setter
     @_deprecated("""This field has been marked as deprecated using proto field options.""")
     def goes_back(self, value: _builtins.bool) -> None: ...
+    prefers_previous_login: _builtins.bool
+    """From the Docker API: if `spec` has no registry login, the previous spec's comes before the present one."""
     @_builtins.property
     def version(self) -> _types_pb2.Version: ...
     @_builtins.property
@@ -818,10 +821,11 @@ class UpdateServiceRequest(_message.Message):
         explicit_monitors: _abc.Iterable[_builtins.str] | None = ...,
         deployed_services: _abc.Iterable[_builtins.str] | None = ...,
         goes_back: _builtins.bool = ...,
+        prefers_previous_login: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "deployed_services", b"deployed_services", "explicit_monitors", b"explicit_monitors", "goes_back", b"goes_back", "rollback", b"rollback", "rollback_to", b"rollback_to", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "deployed_services", b"deployed_services", "explicit_monitors", b"explicit_monitors", "goes_back", b"goes_back", "prefers_previous_login", b"prefers_previous_login", "rollback", b"rollback", "rollback_to", b"rollback_to", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,7 +37,9 @@ class Server:
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def ask(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Answer:
+    def ask(
+        self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None, version: str = VERSION
+    ) -> Answer:
         with closing(http.client.HTTPConnection("docker")) as connection:
             connection.sock = socket.socket(socket.AF_UNIX)
             connection.sock.settimeout(120)
@@ -45,12 +47,12 @@ class Server:
             data = json.dumps(body) if isinstance(body, dict) else body
             # A server may refuse a request before it has read all of it.
             with suppress(BrokenPipeError, ConnectionResetError):
-                connection.request(method, VERSION + path, data, {"Content-Type": "application/json"} | (headers or {}))
+                connection.request(method, version + path, data, {"Content-Type": "application/json"} | (headers or {}))
             response = connection.getresponse()
             return Answer(response.status, response.getheader("Content-Type"), response.read())
 
-    def must(self, method: str, path: str, body: Any = None) -> Answer:
-        answer = self.ask(method, path, body)
+    def must(self, method: str, path: str, body: Any = None, version: str = VERSION) -> Answer:
+        answer = self.ask(method, path, body, version=version)
         assert answer.status < 300, answer
         return answer
 
@@ -170,3 +172,37 @@ def test_the_umask_applies_to_all_commands(ours: Server, umask: int | None, expe
     container = ours.start("umask; exec sleep 1d", {"Umask": umask})
     logged = wait_until(lambda: ours.must("GET", f"{container}/logs?stdout=1").body, "the container has printed")
     assert logged[8:] == ours.execute(container, "umask").body[8:] == expected + b"\n"
+
+
+@pytest.mark.skipif(not Path("/dev/loop0").exists(), reason="this machine has no loop devices")
+def test_an_update_lifts_the_io_limits_of_one_kind(ours: Server) -> None:
+    # The tests' dockerd is older than this behaviour.
+    rates = {"BlkioDeviceReadBps": 1111111, "BlkioDeviceWriteBps": 2222222}
+    limits = {name: [{"Path": "/dev/loop0", "Rate": rate}] for name, rate in rates.items()}
+    container = ours.start("exec sleep 1d", limits)
+
+    def enforced() -> set[int]:
+        shown = ours.execute(container, "cd /sys/fs/cgroup; cat io.max blkio/*_bps_device 2>/dev/null").body
+        return {rate for rate in rates.values() if b"%d" % rate in shown}
+
+    ours.must("POST", f"{container}/update", {"BlkioDeviceReadBps": []})
+    assert enforced() == {1111111, 2222222}
+    ours.must("POST", f"{container}/update", {"BlkioDeviceReadBps": []}, version="/v1.55")
+    assert enforced() == {2222222}
+    ours.must("POST", f"{container}/restart?t=0")
+    assert enforced() == {2222222}
+
+
+def test_an_update_may_ask_for_the_previous_specs_login(ours: Server, real: Server) -> None:
+    def observe(server: Server) -> dict[str, bool]:
+        task = {"ContainerSpec": {"Image": "busybox"}}
+        spec = {"Name": "login", "TaskTemplate": task, "Mode": {"Replicated": {"Replicas": 0}}}
+        server.must("POST", "/services/create", spec)
+        is_accepted = {}
+        for source in ("spec", "previous-spec", "other"):
+            version = json.loads(server.must("GET", "/services/login").body)["Version"]["Index"]
+            path = f"/services/login/update?version={version}&registryAuthFrom={source}"
+            is_accepted[source] = server.ask("POST", path, spec | {"Labels": {"from": source}}).status == 200
+        return is_accepted
+
+    assert observe(ours) == observe(real) == {"spec": True, "previous-spec": True, "other": False}

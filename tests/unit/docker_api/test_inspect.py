@@ -7,13 +7,13 @@ import pytest
 
 from flota.docker_api import selection
 from flota.docker_api.filters import Filters
+from flota.docker_api.translation import original_spec
 from flota.docker_api.translation.container import Local, listed
 from flota.docker_api.translation.container_inspected import inspected
 from flota.docker_api.translation.fields import Fields
 from flota.docker_api.translation.standalone import plain_container, update_of
-from flota.docker_api.translation.unsupported import refuse_cleared_limits
 from flota.rpc.errors import FlotaError
-from flota.v1.types_pb2 import Mount
+from flota.v1.types_pb2 import Mount, Throttle
 
 IMAGE = {"Cmd": ["sh"], "Entrypoint": ["/e"]}
 CONFIG: dict[str, Any] = {
@@ -107,8 +107,34 @@ def test_a_umask_of_0_differs_from_none() -> None:
     assert "Umask" not in _inspected({"Umask": None})["HostConfig"]
 
 
-def test_an_update_cannot_clear_an_io_limit() -> None:
-    plain = plain_container("c", Fields({"Image": "i", "HostConfig": {"BlkioDeviceReadBps": RATE}}), IMAGE)
-    refuse_cleared_limits(Fields({"BlkioDeviceReadBps": None, "BlkioDeviceWriteBps": []}), plain.options)
-    with pytest.raises(FlotaError, match="BlkioDeviceReadBps"):
-        refuse_cleared_limits(Fields({"BlkioDeviceReadBps": []}), plain.options)
+@pytest.mark.parametrize(
+    ("value", "is_new_api", "is_cleared"), [([], True, True), ([], False, False), (None, True, False)]
+)
+def test_an_empty_list_clears_the_io_limits_of_its_kind(value: Any, is_new_api: bool, is_cleared: bool) -> None:
+    host = {"BlkioDeviceReadBps": RATE, "BlkioDeviceWriteBps": RATE}
+    plain = plain_container("c", Fields({"Image": "i", "HostConfig": host}), IMAGE)
+    request = update_of(plain, Fields({"BlkioDeviceReadBps": value}), clears_throttles=is_new_api)
+    assert list(request.cleared_throttles) == [Throttle.KIND_READ_BYTES] * is_cleared
+    plain.asked = request.asked or plain.asked
+    shown = inspected(Local(plain.task, plain), {}, IMAGE, {})["HostConfig"]
+    assert (shown["BlkioDeviceReadBps"], shown["BlkioDeviceWriteBps"]) == ([] if is_cleared else RATE, RATE)
+
+
+@pytest.mark.parametrize(
+    ("now", "is_shown"),
+    [
+        ({"ReadOnly": True}, True),
+        ({}, False),
+        ({"ReadOnly": True, "BindOptions": {"ReadOnlyNonRecursive": True}}, False),
+    ],
+)
+def test_a_mount_is_shown_as_forced_read_only_while_it_is_read_only(now: dict[str, Any], is_shown: bool) -> None:
+    """A client that writes back what it has read must not be refused."""
+
+    def service(**mount: Any) -> dict[str, Any]:
+        return {"TaskTemplate": {"ContainerSpec": {"Mounts": [{"Type": "bind", "Target": "/t", **mount}]}}}
+
+    notes = original_spec.remember(Fields(service(ReadOnly=True, BindOptions={"ReadOnlyForceRecursive": True})))
+    original_spec.restore(shown := service(**now), notes, defaults=True)
+    (mount,) = shown["TaskTemplate"]["ContainerSpec"]["Mounts"]
+    assert ("ReadOnlyForceRecursive" in mount.get("BindOptions", {})) == is_shown

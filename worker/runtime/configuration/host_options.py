@@ -2,6 +2,7 @@
 
 import os
 import stat
+from collections.abc import Iterable
 from typing import Any
 
 from flota.specs.errors import BadValue
@@ -12,6 +13,8 @@ from flota.v1.types_pb2 import Throttle
 from flota.worker.runtime.container import BadContainer
 
 _SHARED_MEMORY = ("/dev/shm", "shm")
+# The kernel reads the largest rate as "max".
+_UNLIMITED = (1 << 64) - 1
 _THROTTLES = {
     Throttle.KIND_READ_BYTES: "throttleReadBpsDevice",
     Throttle.KIND_WRITE_BYTES: "throttleWriteBpsDevice",
@@ -50,6 +53,14 @@ def add(config: dict[str, Any], options: HostOptions) -> None:
     for namespace in linux["namespaces"]:
         if namespace["type"] == "pid" and options.pid_namespace_path:
             namespace["path"] = options.pid_namespace_path
+
+
+def without_limits(throttles: Iterable[Throttle]) -> dict[str, Any]:
+    """Return the part of linux.resources that lifts the throttles of a running container. Raises BadContainer."""
+    devices: dict[str, list[dict[str, int]]] = {}
+    for throttle in throttles:
+        devices.setdefault(_THROTTLES[throttle.kind], []).append(_limit(throttle) | {"rate": _UNLIMITED})
+    return {"blockIO": devices}
 
 
 def _limit(throttle: Throttle) -> dict[str, int]:
