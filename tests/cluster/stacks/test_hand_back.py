@@ -88,6 +88,7 @@ def test_every_way_back_ends_on_the_present_data(make_lab: Callable[..., Lab], t
 
     # The user renames the volume, and tidies Docker up. flota serves until the printed commands have run.
     file.write_text(COMPOSE.replace("first", "second"))
+    sh("flota volume create --node m1 shop_second")
     sh("flota stack deploy shop && flota exec shop_app sh -c 'echo three >>/data/rows'")
     sh("docker network prune -f && docker image tag postgres:17 spare && docker image rm postgres:17")
     refused = refusal(HAND_BACK)
