@@ -24,7 +24,7 @@ from flota.client.text.formatting import capital
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.actions import SECRET_FIELD, done, field_of, reason_of
 from flota.dashboard.rendering.pages import browser_session_of, require, session_of, show
-from flota.dashboard.stacks.masking import masked_steps, masker
+from flota.dashboard.stacks.masking import masked_error, masked_steps, masker
 from flota.dashboard.stacks.stacks import require_stack, start_job
 from flota.specs.errors import BadValue
 from flota.specs.findings import Finding
@@ -118,7 +118,7 @@ async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
         mask = masker(draft.values)
         return {
             "draft": draft,
-            "error": mask(draft.error),
+            "error": masked_error(draft.error, draft.values),
             "warnings": [Finding.of(warning).edited(mask) for warning in draft.warnings],
             "steps": masked_steps(draft.plan.steps, mask, hides_former=True) if draft.plan else (),
             "deployed_variables": await asyncio.to_thread(variables_of, draft.stored),
@@ -215,8 +215,9 @@ def _is_undone(running: ServiceSpec, declared: ServiceSpec, named: set[str]) -> 
 
 async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
     """Parse the draft into a stack. On an error, record it in the draft and return None."""
+    values = {name: draft.values[name] for name in draft.variables if name in draft.values}
     try:
-        return await asyncio.to_thread(read_edited, draft.name, draft.text, deployed, draft.values)
+        return await asyncio.to_thread(read_edited, draft.name, draft.text, deployed, values)
     except ComposeError as error:
         draft.error, draft.line = for_page(diagnostic_of(error)), error.line
     except BadValue as error:
@@ -233,11 +234,11 @@ async def _take_values(request: web.Request, draft: Draft) -> None:
     draft.values_id = await field_of(request, "kept")
     earlier = browser_session_of(request).variables.pop(draft.values_id, {})
     draft.variables = await asyncio.to_thread(variables_of, draft.text)
-    for name in draft.variables:
-        if typed := str(form.get(SECRET_FIELD + name, "")):
-            draft.values[name] = typed
-        elif name in earlier and f"unset_{name}" not in form:
-            draft.values[name] = earlier[name]
+    # Also keep the values of variables that the text lacks now: a syntax error hides some of them.
+    draft.values = {name: value for name, value in earlier.items() if f"unset_{name}" not in form}
+    for key, typed in form.items():
+        if key.startswith(SECRET_FIELD) and isinstance(typed, str) and typed:
+            draft.values[key.removeprefix(SECRET_FIELD)] = typed
     if draft.values_id and not earlier:
         raise ClientError(_FORGOTTEN)
 

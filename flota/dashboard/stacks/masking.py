@@ -11,6 +11,7 @@ from flota.stacks.plan import Step
 
 # A shorter value is not searched for within a text, where it would match by chance.
 _MIN_SEARCHED = 4
+_QUOTED = re.compile(rf"(?<=')[^']{{{_MIN_SEARCHED},}}(?=')")
 
 
 def _forms(value: str) -> set[str]:
@@ -26,6 +27,16 @@ def masker(variables: Mapping[str, str]) -> Callable[[str], str]:
     patterns = (re.escape(form) if len(form) >= _MIN_SEARCHED else rf"\A{re.escape(form)}\Z" for form in longest_first)
     pattern = re.compile("|".join(patterns))
     return lambda text: pattern.sub(lambda found: names[found[0]], text) if names else text
+
+
+def masked_error(error: str, variables: Mapping[str, str]) -> str:
+    """Mask the values in an error, and the parts of them that it quotes, such as the half of a port mapping."""
+
+    def masked_part(part: re.Match[str]) -> str:
+        holders = (name for name, value in variables.items() if any(part[0] in form for form in _forms(value)))
+        return f"part of ${{{name}}}" if (name := next(holders, "")) else part[0]
+
+    return _QUOTED.sub(masked_part, masker(variables)(error))
 
 
 def masked_steps(steps: Iterable[Step], mask: Callable[[str], str], *, hides_former: bool = False) -> list[Step]:

@@ -1,5 +1,7 @@
 """The editor's fields for the variables of a file."""
 
+import pytest
+
 from flota.client import lookup
 from flota.dashboard.rendering.actions import JOBS
 from tests.unit.dashboard.conftest import Site
@@ -63,3 +65,20 @@ async def test_a_plan_hides_a_value_that_it_escapes_or_that_is_short(site: Site)
     text = "services: {web: {image: 'web:1', command: [run, '${KEY}'], environment: {PIN: '${PIN}'}}}"
     page = await submit(site, await site.get("/new-stack"), "/plan", text, secret_KEY='hunter"2\\é$', secret_PIN="417")
     assert ("${KEY}" in page.partition("The plan")[2], "hunter" in page, ">417<" in page) == (True, False, False)
+
+
+@pytest.mark.parametrize(("port", "said"), [("${PORTS}", "part of ${PORTS}"), ("80:http", "http&#39; is not a port")])
+async def test_an_error_quotes_no_part_of_a_value(site: Site, port: str, said: str) -> None:
+    text = f"services: {{web: {{image: web, ports: ['{port}'], labels: {{a: '${{PORTS}}'}}}}}}"
+    page = await site.post("/plan", name="shop", text=text, secret_PORTS="80:hunter2")
+    assert said in page
+    assert "hunter2" not in page
+
+
+async def test_a_syntax_error_loses_no_value(site: Site) -> None:
+    text = "services: {web: {image: web, environment: [TOKEN]}}"
+    page = await site.post("/plan", name="shop", text=text, back="/new-stack")
+    page = await submit(site, page, "/plan", text + "]", secret_TOKEN="hunter2")
+    assert 'id="error"' in page
+    page = await submit(site, page, "/plan", text)
+    assert ("as typed before" in page, 'id="error"' in page, "hunter2" in page) == (True, False, False)
