@@ -25,6 +25,8 @@ _MAX_SESSIONS = 32
 _MAX_LINKS = 8
 _MAX_PAGES = 8
 _MAX_NOTES = 100
+# The limit for a session's answers, and that for its variables. The newest entry is kept at any size.
+_MAX_KEPT_BYTES = 1 << 20
 
 
 class RefusedForm(NamedTuple):
@@ -56,8 +58,8 @@ class BrowserSession:
     results: dict[str, tuple[str, Mapping[str, Any]]] = field(default_factory=dict)
     # The variables that were typed into each open editor, by a random id. No page shows them again.
     variables: dict[str, Mapping[str, str]] = field(default_factory=dict, repr=False)
-    # The pages that have answered recent forms, by a random id: the form's path, and the page's text.
-    answers: dict[str, tuple[str, str]] = field(default_factory=dict)
+    # The pages that have answered recent forms, by a random id: the form's path, and the compressed page.
+    answers: dict[str, tuple[str, bytes]] = field(default_factory=dict)
     rights: Rights = field(default_factory=Rights)
     # Set only when the dashboard runs on a manager: the user's name, and a client with the user's rights.
     name: str = ""
@@ -87,16 +89,14 @@ class BrowserSession:
 
     def keep_variables(self, values: Mapping[str, str], id: str) -> str:
         """Keep an editor's variables until its next request, and return `id` or a new one. Only the newest are kept."""
-        while len(self.variables) >= _MAX_PAGES:
-            del self.variables[next(iter(self.variables))]
+        _make_space(self.variables, values, lambda kept: sum(map(len, (*kept, *kept.values()))))
         id = id or secrets.token_urlsafe(9)
         self.variables[id] = values
         return id
 
-    def keep_answer(self, action: str, page: str) -> str:
-        """Keep the page that answers a form, and return its id. Only the newest are kept."""
-        while len(self.answers) >= _MAX_PAGES:
-            del self.answers[next(iter(self.answers))]
+    def keep_answer(self, action: str, page: bytes) -> str:
+        """Keep the compressed page that answers a form, and return its id. Only the newest are kept."""
+        _make_space(self.answers, (action, page), lambda answer: len(answer[1]))
         id = secrets.token_urlsafe(9)
         self.answers[id] = action, page
         return id
@@ -121,6 +121,12 @@ class BrowserSession:
         """Return and clear the pending messages."""
         notes, self.notes = self.notes, []
         return notes
+
+
+def _make_space[T](kept: dict[str, T], new: T, size_of: Callable[[T], int]) -> None:
+    """Forget the oldest entries until `new` fits."""
+    while kept and (len(kept) >= _MAX_PAGES or sum(map(size_of, (*kept.values(), new))) > _MAX_KEPT_BYTES):
+        del kept[next(iter(kept))]
 
 
 class Visitors:

@@ -4,6 +4,7 @@ A request that has changed something is answered with a redirect (`done`, `show_
 """
 
 import asyncio
+import gzip
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from flota.dashboard.access.access import RefusedForm
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, show
 from flota.rpc.errors import record_of
+from flota.specs.access.passwords import without_login
 from flota.specs.findings import Finding, Severity
 from flota.specs.messages.wording import brief
 
@@ -30,8 +32,6 @@ CONFIRMED = web.RequestKey("confirmed", frozenset[str])
 
 # The name of a form's field begins with this if no page may show its value.
 SECRET_FIELD = "secret_"
-# A password in a URL, or a token in place of an HTTP user.
-_LOGIN = re.compile(r"(?<=://)[^/@:]*:\S*@|(?:(?<=http://)|(?<=https://))[^/]*@")
 
 # The refusal of a job arrives within this many seconds.
 _REFUSAL_SECONDS = 1.0
@@ -88,7 +88,7 @@ async def refuse(request: web.Request, reason: str) -> web.StreamResponse:
     form = await request.post()
     fields = {name: text for name, text in form.items() if isinstance(text, str) and not name.startswith(SECRET_FIELD)}
     if "url" in fields:
-        fields["url"] = _LOGIN.sub("", fields["url"])
+        fields["url"] = without_login(fields["url"].strip())
     if request.match_info.get("kind") == "secrets":
         fields.pop("content", None)
     page = unquote(own_path(await field_of(request, "back")).partition("?")[0])
@@ -122,7 +122,7 @@ async def answer(request: web.Request) -> web.StreamResponse:
     kept = browser_session_of(request).answers.get(request.match_info["id"])
     if kept is None:
         raise web.HTTPSeeOther(own_path(request.query.get("back", "/")))
-    response = web.Response(text=kept[1], content_type="text/html")
+    response = web.Response(body=gzip.decompress(kept[1]), content_type="text/html", charset="utf-8")
     response.enable_compression()
     return response
 

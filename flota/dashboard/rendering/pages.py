@@ -213,7 +213,8 @@ async def show(request: web.Request, template: str, make: Make, *, live: bool = 
     if page:
         visitor.pages[page] = _digests(parts_of(text.split(_LIVE)[1]))
     if request.method == "POST":
-        id, back = visitor.keep_answer(request.path, _without_marks(text)), (await request.post()).get("back", "/")
+        packed = await asyncio.to_thread(gzip.compress, _without_marks(text).encode(), 1)
+        id, back = visitor.keep_answer(request.path, packed), (await request.post()).get("back", "/")
         return web.Response(status=303, headers={"Location": f"/answers/{id}?{urlencode({'back': back})}"})
     response = web.Response(text=_without_marks(text), content_type="text/html")
     response.enable_compression()

@@ -14,6 +14,7 @@ from typing import Literal
 
 from flota.base import linux_calls
 from flota.integrations.restic.outcome import MAX_REASON, Outcome, Report, outcome_of
+from flota.specs.access.passwords import without_login
 from flota.specs.syntax.text_files import NotText, key_values
 from flota.v1.backups_pb2 import BackupRepository
 
@@ -61,8 +62,9 @@ def parse_url(url: str) -> Address:
             return Address("sftp", found["path"].rstrip("/"), found["user"], found["host"].strip("[]"), port)
         if found := _S3.fullmatch(url):
             return Address("s3", found["path"].rstrip("/"), host=found["host"])
-    shown = re.sub(r"(//[^/:@]*):[^/]*@", r"\1:…@", url[:_MAX_URL])
-    raise ResticError(f"invalid URL {shown!r}: {_URL_FORMS}")
+    shown = without_login(url)
+    note = "" if shown == url else ", without a password or key"
+    raise ResticError(f"invalid URL {shown[:_MAX_URL]!r}: {_URL_FORMS}{note}")
 
 
 def check_access(repository: BackupRepository) -> None:

@@ -25,6 +25,16 @@ _IN_URL = (_WITH_QUESTION_MARK, _IN_QUERY, _IN_LOGIN)
 _PATTERNS = {"o": (_IN_MOUNT_OPTIONS,)} | dict.fromkeys(("device", *ADDRESS_OPTIONS), _IN_URL)
 # The options that can have a password.
 OPTIONS = frozenset(_PATTERNS)
+# The scheme and the login of any typed URL. A password may contain / and @, but a port begins no password.
+_TYPED_LOGIN = re.compile(r"(?P<scheme>(?:[\w+:.-]*://)?+)(?P<login>[^/:\[]*:(?!\d+/).*|[^/]*)@", re.DOTALL)
+
+
+def without_login(url: str) -> str:
+    """Return a URL, which may be malformed, without its password or token. The name of an SSH user stays."""
+    found = _TYPED_LOGIN.match(url)
+    if found is None or (found["scheme"] in ("", "ssh://", "sftp://") and ":" not in found["login"]):
+        return url
+    return found["scheme"] + url[found.end() :]
 
 
 def passwords_in(option: str, value: str) -> list[str]:

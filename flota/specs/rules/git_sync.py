@@ -4,7 +4,7 @@ import posixpath
 import re
 from urllib.parse import urlsplit
 
-from flota.specs.access.passwords import MASK
+from flota.specs.access.passwords import MASK, without_login
 from flota.specs.errors import SpecError
 from flota.specs.messages.diagnostics import Wording, flag
 from flota.specs.rules.names import check_duration
@@ -23,7 +23,7 @@ _LONGEST, _MAX_PATHS, _MAX_KNOWN_HOSTS = 1000, 20, 64 << 10
 def check_follow(spec: FollowSpec) -> None:
     """Raises SpecError."""
     if allowed := _url_error(spec):
-        raise SpecError.of("url", "repository", re.sub(r"//[^/@]*@", "//", spec.url), allowed)
+        raise SpecError.of("url", "repository", without_login(spec.url), allowed)
     if not spec.branch or len(spec.branch) > _LONGEST or _BAD_BRANCH.search(spec.branch):
         raise SpecError.of("branch", "branch", spec.branch, "the name of a branch is needed")
     if len(spec.paths) > _MAX_PATHS:
@@ -58,7 +58,7 @@ def _url_error(spec: FollowSpec) -> Wording:
         scheme = url.partition("://")[0]
         if scheme not in _SCHEMES or not parts.hostname or parts.netloc.startswith("-"):
             return needed
-        if parts.password or (parts.username and scheme != "ssh"):
+        if without_login(url) != url:
             return "all users could read a login in the URL: put that into a secret, " + flag("--git-secret")
     elif not _SHORT_SSH.fullmatch(url):
         return needed

@@ -67,7 +67,8 @@ def set_target(tx: Transaction, op: Operation, asked: BackupTarget) -> None:
         target.meta.CopyFrom(stored.meta)
         tx.update(target)
     elif tx.backup_targets.by_name(asked.name) is not None:
-        raise AlreadyExists(f"backup target {asked.name} exists: change it with `flota backup target update`")
+        remedy = "remove it first, or change it with `flota backup target update`"
+        raise AlreadyExists(f"backup target {asked.name} exists: {remedy}")
     else:
         target.id = op.new_id()
         target.ClearField("meta")

@@ -7,6 +7,7 @@ import time
 import grpc
 import pytest
 
+from flota.dashboard.access.access import BrowserSession
 from flota.manager.problems.model import Subject
 from flota.manager.problems.rules.services import CRASHING
 from flota.specs.messages.diagnostics import offer
@@ -111,3 +112,12 @@ async def test_the_title_of_an_error_names_no_wrong_cause(site: Site, monkeypatc
     assert re.search(
         f"<h1>{title}</h1><p>.irectory /nas does not exist", await site.get("/resources/backups/b", status)
     )
+
+
+@pytest.mark.parametrize(("size", "kept"), [(10, 8), (400_000, 2), (2_000_000, 1)])
+def test_a_session_keeps_fewer_answers_and_variables_if_they_are_large(size: int, kept: int) -> None:
+    session = BrowserSession()
+    ids = [session.keep_answer("/plan", bytes(size)) for _ in range(10)]
+    assert list(session.answers) == ids[-kept:]
+    ids = [session.keep_variables({"KEY": "x" * size}, "") for _ in range(10)]
+    assert list(session.variables) == ids[-kept:]

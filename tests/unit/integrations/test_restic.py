@@ -27,9 +27,11 @@ def test_invalid_urls_are_refused(url: str) -> None:
         parse_url(url)
 
 
-def test_a_password_in_a_url_is_refused_and_redacted() -> None:
-    with pytest.raises(ResticError, match="ann:…@host"):
-        parse_url("sftp://ann:hunter2@host/backups")
+@pytest.mark.parametrize("login", ["sftp://ann:hunter2", "sftp:ann:hunter2", "s3:https://ID:hunter2/hunter2"])
+def test_a_password_in_a_url_is_refused_and_redacted(login: str) -> None:
+    with pytest.raises(ResticError, match=r"host/backups.*without a password") as refusal:
+        parse_url(f"{login}@host/backups")
+    assert "hunter2" not in str(refusal.value)
 
 
 @pytest.mark.parametrize(
