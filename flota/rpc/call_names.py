@@ -9,6 +9,8 @@ _ACTIONS = {
     "QueueForStack": "waiting to change a stack",
     "DecideRelease": "promoting or aborting a release",
     "PlanStackAbort": "planning the abort of a release",
+    "PlanFollowing": "planning the deploy of a repository",
+    "PlanStackSync": "planning the sync of a stack",
     "CreateRunTask": "running a command in a new task",
     "CreateDebugTask": "debugging a task",
     "Exec": "running a command in a task",

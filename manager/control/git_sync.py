@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from flota.integrations.git import GitError
+from flota.manager.access.owners import caller_of
+from flota.manager.access.permissions import check_stack, is_admin
 from flota.manager.clocks.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.control.stacks import checked_plan
@@ -25,6 +27,7 @@ from flota.manager.operations.swarm import git_sync
 from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
+from flota.specs.access.passwords import MASK, without_login
 from flota.specs.errors import SpecError
 from flota.specs.ids import new_id
 from flota.specs.messages.diagnostics import diagnostic_of
@@ -33,7 +36,7 @@ from flota.specs.rules.git_sync import check_follow
 from flota.specs.stacks.git_sync import short
 from flota.v1 import following_pb2 as api
 from flota.v1.following_pb2 import StackWebhookRequest
-from flota.v1.stack_pb2 import DeployInput
+from flota.v1.stack_pb2 import DeployInput, StackPlan
 
 
 class GitSync(ControlBase):
@@ -50,15 +53,34 @@ class GitSync(ControlBase):
 
     async def PlanFollowing(self, request: api.FollowStackRequest, context: Any) -> api.PlanFollowingResponse:
         """Raises the errors of FollowStack, and FailedPrecondition if the newest commit has no valid stack."""
-        name, store = request.name, self._store
         with self._operations.begin(current_caller()) as op:
             spec, head = await self._readable(request, op)
-            stack = git_sync.follow(await op.trial(), op, name, spec, request.env_file_values)
-            read = await self._read_for_plan(stack, head, op)
-            past, services = history.revisions(store, name), list(store.services.by("stack", name))
-            since = await asyncio.to_thread(commits.baseline, stack, past, services)
-            given = DeployInput(spec=read.stack, prune=spec.prune, resolve_image="changed")
-            plan, _ = await checked_plan(store, op, await make_plan(store, op, name, given, since=since))
+            stack = git_sync.follow(await op.trial(), op, request.name, spec, request.env_file_values)
+            return await self._plan_commit(stack, head, op)
+
+    async def PlanStackSync(self, request: api.SyncStackRequest, context: Any) -> api.PlanFollowingResponse:
+        """Plan with the rights of the stack's owner, as a sync deploys. Raises as SyncStack and PlanFollowing do."""
+        self._check_not_isolated()
+        with self._operations.begin(current_caller()) as op:
+            tx = await op.trial()
+            stack, caller = await op.attempt(tx, lambda tx: git_sync.sync(tx, op, request.name)), op.caller_in(tx)
+        with self._operations.begin(caller_of(stack.owner)) as op:
+            check_stack(owner := op.caller_in(tx), stack.name)
+            with _reading(stack.spec):
+                credentials = git_sync.secret_data(tx, op, stack.spec.git_secret)
+                head, _ = await self._repositories().head(stack.spec, credentials, queue_of(owner, stack.name))
+            answer = await self._plan_commit(stack, head, op)
+        if not (is_admin(caller) or caller.user == owner.user):
+            _hide_values(answer.plan)
+        return answer
+
+    async def _plan_commit(self, stack: api.FollowedStack, head: str, op: Operation) -> api.PlanFollowingResponse:
+        name, store = stack.name, self._store
+        read = await self._read_for_plan(stack, head, op)
+        past, services = history.revisions(store, name), list(store.services.by("stack", name))
+        since = await asyncio.to_thread(commits.baseline, stack, past, services)
+        given = DeployInput(spec=read.stack, prune=stack.spec.prune, resolve_image="changed")
+        plan, _ = await checked_plan(store, op, await make_plan(store, op, name, given, since=since))
         return api.PlanFollowingResponse(commit=read.commit, plan=plan)
 
     async def _readable(self, request: api.FollowStackRequest, op: Operation) -> tuple[api.FollowSpec, str]:
@@ -147,12 +169,20 @@ class GitSync(ControlBase):
         return shown
 
 
+def _hide_values(plan: StackPlan) -> None:
+    """Hide the values in another user's plan. They may come from secrets that only that user can read."""
+    for change in (change for step in plan.steps for change in step.differences):
+        for field in ("old", "new"):
+            if change.HasField(field):
+                setattr(change, field, MASK)
+
+
 @contextmanager
 def _reading(spec: api.FollowSpec) -> Iterator[None]:
     try:
         yield
     except (GitError, OSError) as error:
-        raise InvalidArgument.of("repository", spec.url, f"the leader cannot read it: {error}") from None
+        raise InvalidArgument.of("repository", without_login(spec.url), f"the leader cannot read it: {error}") from None
 
 
 def _is_signed(request: StackWebhookRequest, secret: bytes) -> bool:

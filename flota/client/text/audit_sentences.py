@@ -45,6 +45,7 @@ _PHRASES = {
     "PlanFollowing": "read the plan of a repository for stack {}",
     "PlanStackAbort": "plan the abort of the release of stack {}",
     "PlanStackInParts": "plan stack {}",
+    "PlanStackSync": "plan the sync of stack {}",
     "PromoteUpdate": "promote the update of service {}",
     "PromoteVolume": "promote a copy of volume {}",
     "PurgeLogs": "purge the logs of {}",

@@ -64,10 +64,6 @@ def _buttons(line: str, problem: Problem, cluster: Watched, rights: Rights) -> I
         yield from _for_admins(command, cluster)
 
 
-def sync_question(stack: str) -> str:
-    return f"Deploy the newest commit of {stack}? This undoes manual changes to the stack."
-
-
 def _for_viewers(command: list[str], cluster: Watched, may_read_logs: bool) -> Iterator[Remedy]:
     match command:
         case ["logs", name] if may_read_logs:
@@ -109,7 +105,7 @@ def _for_services(command: list[str], name: str, cluster: Watched) -> Iterator[R
 def _for_stacks(command: list[str]) -> Iterator[Remedy]:
     match command:
         case ["stack", "sync", name]:
-            yield Remedy("Sync now", f"/stacks/{segment(name)}/sync", sync_question(name))
+            yield Remedy("Sync now", f"/stacks/{segment(name)}/sync", fields={})
         case ["stack", "promote", name]:
             yield Remedy("Promote", f"/stacks/{segment(name)}/promote", f"Promote the release of stack {name}?")
         case ["stack", "abort", name]:

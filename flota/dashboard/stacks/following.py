@@ -1,8 +1,9 @@
-"""Makes a stack follow a git repository once the user has confirmed the plan, and stops that."""
+"""Makes a stack follow a git repository once the user has confirmed the plan, syncs it, and stops that."""
 
 from collections.abc import Mapping
 from typing import Any
 
+import grpc
 from aiohttp import web
 
 from flota.client.errors import InvalidInput
@@ -12,7 +13,7 @@ from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import inventory
 from flota.dashboard.rendering.actions import done, field_of
 from flota.dashboard.rendering.pages import CLUSTER, browser_session_of, require, segment, session_of, show
-from flota.dashboard.rendering.questions import confirm
+from flota.dashboard.rendering.questions import confirm, without_plan
 from flota.dashboard.stacks.masking import masked_steps
 from flota.dashboard.stacks.stacks import require_stack
 from flota.specs import versions
@@ -23,8 +24,14 @@ from flota.specs.findings import Finding
 from flota.specs.routing.reverse_proxy import PURPOSE
 from flota.specs.stacks.git_sync import NOT_BUILT, short
 from flota.specs.syntax.units import duration_message, parse_duration
-from flota.stacks.plan import DeployPlan
-from flota.v1.following_pb2 import FollowSpec, FollowStackRequest, UnfollowStackRequest
+from flota.stacks.plan import DeployPlan, Step
+from flota.v1.following_pb2 import (
+    FollowSpec,
+    FollowStackRequest,
+    PlanFollowingResponse,
+    SyncStackRequest,
+    UnfollowStackRequest,
+)
 
 routes = web.RouteTableDef()
 
@@ -101,17 +108,35 @@ async def follow(request: web.Request) -> web.StreamResponse:
     call = FollowStackRequest(name=name, spec=await _spec(request))
     await check_not_handed_back(session, name)
     answer = await session.control.PlanFollowing(call)
-    steps = masked_steps(DeployPlan.from_message(name, answer.plan).steps, _without_digest)
     findings = [*await _replaced(request, name), *findings_of(answer.plan)]
     question = f"Deploy commit {short(answer.commit)} of {call.spec.branch} as the stack {name}, and each later commit?"
-    await confirm(request, question, "Follow", findings, steps)
+    await confirm(request, question, "Follow", findings, _steps(name, answer))
     await session.control.FollowStack(call)
     text = f"Stack {name} follows branch {call.spec.branch} of {call.spec.url}"
     return await done(request, text, f"/stacks/{segment(name)}")
 
 
-def _without_digest(value: str) -> str:
-    return value.replace(f"@{NOT_BUILT}", " (to be built)")
+def _steps(name: str, answer: PlanFollowingResponse) -> list[Step]:
+    steps = DeployPlan.from_message(name, answer.plan).steps
+    return masked_steps(steps, lambda value: value.replace(f"@{NOT_BUILT}", " (to be built)"))
+
+
+@routes.post("/stacks/{name}/sync")
+async def sync(request: web.Request) -> web.StreamResponse:
+    """Deploy the newest commit now, once the user has confirmed the plan. The stack's page shows the outcome."""
+    name, control = request.match_info["name"], session_of(request).control
+    require_stack(request, name)
+    call = SyncStackRequest(name=name)
+    try:
+        answer = await control.PlanStackSync(call)
+    except grpc.aio.AioRpcError as error:
+        finding = without_plan(error, "a sync undoes manual changes, and may remove what the file does not name")
+        await confirm(request, f"Deploy the newest commit of the stack {name}?", "Sync now", [finding])
+    else:
+        question = f"Deploy commit {short(answer.commit)} of the stack {name}?"
+        await confirm(request, question, "Sync now", findings_of(answer.plan), _steps(name, answer))
+    await control.SyncStack(call)
+    return await done(request, f"Stack {name} is being synced", f"/stacks/{segment(name)}")
 
 
 @routes.post("/stacks/{name}/unfollow")

@@ -4,6 +4,7 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
+import grpc
 from aiohttp import web
 
 from flota.client.errors import ClientError
@@ -19,8 +20,7 @@ from flota.dashboard.rendering.actions import JOBS, Job, done, field_of
 from flota.dashboard.rendering.listing import Listing
 from flota.dashboard.rendering.pages import CLUSTER, VIEWS, browser_session_of, require, segment, session_of, show
 from flota.dashboard.rendering.problems import problem_list, visible_problems
-from flota.dashboard.rendering.questions import confirm, confirm_warnings
-from flota.dashboard.rendering.remedies import sync_question
+from flota.dashboard.rendering.questions import confirm, confirm_warnings, without_plan
 from flota.dashboard.rendering.uses import Uses
 from flota.dashboard.stacks.stack_details import details, stacks_with_objects
 from flota.dashboard.state.polled_state import following
@@ -33,7 +33,6 @@ from flota.specs.messages.problems import is_advice
 from flota.specs.messages.wording import brief
 from flota.specs.stacks import stack_releases
 from flota.stacks.model import StackState
-from flota.v1.following_pb2 import SyncStackRequest
 from flota.v1.stack_pb2 import Release
 
 routes = web.RouteTableDef()
@@ -123,7 +122,6 @@ async def stack(request: web.Request) -> web.StreamResponse:
             "name": name,
             "status": _status(request, name),
             "problems": problem_list(request, lambda problem: problem.stack == name, shown_errors),
-            "sync_question": sync_question(name),
             "log": [(tone, rest) for tone, text in lines if (rest := _without(worded_error, text))],
             "services": services,
             "job": job,
@@ -204,21 +202,17 @@ async def decide_release(request: web.Request) -> web.StreamResponse:
         text = f"The release of stack {name} has ended, and nothing was rolled back"
         return await done(request, text, f"/stacks/{segment(name)}", tone="bad")
     if aborts:
-        await confirm(
-            request, f"Abort the release of stack {name}?", "Abort", (), (await plan_abort(session, name)).steps
-        )
+        question = f"Abort the release of stack {name}?"
+        try:
+            steps = (await plan_abort(session, name)).steps
+        except grpc.aio.AioRpcError as error:
+            effect = "an abort restores the former services, and removes those that the release has added"
+            await confirm(request, question, "Abort", [without_plan(error, effect)])
+        else:
+            await confirm(request, question, "Abort", (), steps)
     start_job(request, name, lambda reporter: decide(session, name, reporter, aborts=aborts))
     text = f"The release of stack {name} is being {'aborted' if aborts else 'promoted'}"
     return await done(request, text, f"/stacks/{segment(name)}")
-
-
-@routes.post("/stacks/{name}/sync")
-async def sync(request: web.Request) -> web.StreamResponse:
-    """Deploy the newest commit of a followed stack now. The stack's page shows the outcome."""
-    name = request.match_info["name"]
-    require_stack(request, name)
-    await session_of(request).control.SyncStack(SyncStackRequest(name=name))
-    return await done(request, f"Stack {name} is being synced", f"/stacks/{segment(name)}")
 
 
 @routes.post("/stacks/{name}/remove")

@@ -361,6 +361,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_following__pb2.SyncStackRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_following__pb2.SyncStackResponse.FromString,
                 _registered_method=True)
+        self.PlanStackSync = channel.unary_unary(
+                '/flota.v1.Control/PlanStackSync',
+                request_serializer=flota_dot_v1_dot_following__pb2.SyncStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_following__pb2.PlanFollowingResponse.FromString,
+                _registered_method=True)
         self.SuspendStack = channel.unary_unary(
                 '/flota.v1.Control/SuspendStack',
                 request_serializer=flota_dot_v1_dot_following__pb2.SuspendStackRequest.SerializeToString,
@@ -836,6 +841,12 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PlanStackSync(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SuspendStack(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1245,6 +1256,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.SyncStack,
                     request_deserializer=flota_dot_v1_dot_following__pb2.SyncStackRequest.FromString,
                     response_serializer=flota_dot_v1_dot_following__pb2.SyncStackResponse.SerializeToString,
+            ),
+            'PlanStackSync': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanStackSync,
+                    request_deserializer=flota_dot_v1_dot_following__pb2.SyncStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_following__pb2.PlanFollowingResponse.SerializeToString,
             ),
             'SuspendStack': grpc.unary_unary_rpc_method_handler(
                     servicer.SuspendStack,
@@ -3045,6 +3061,33 @@ class Control:
             '/flota.v1.Control/SyncStack',
             flota_dot_v1_dot_following__pb2.SyncStackRequest.SerializeToString,
             flota_dot_v1_dot_following__pb2.SyncStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanStackSync(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/PlanStackSync',
+            flota_dot_v1_dot_following__pb2.SyncStackRequest.SerializeToString,
+            flota_dot_v1_dot_following__pb2.PlanFollowingResponse.FromString,
             options,
             channel_credentials,
             insecure,

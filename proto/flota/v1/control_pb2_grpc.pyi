@@ -118,6 +118,7 @@ class ControlStub:
     PlanFollowing: _grpc.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.PlanFollowingResponse]
     UnfollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]
     SyncStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.SyncStackResponse]
+    PlanStackSync: _grpc.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.PlanFollowingResponse]
     SuspendStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.SuspendStackRequest, _following_pb2.SuspendStackResponse]
     ListFollowedStacks: _grpc.UnaryUnaryMultiCallable[_following_pb2.ListFollowedStacksRequest, _following_pb2.ListFollowedStacksResponse]
     StackWebhook: _grpc.UnaryUnaryMultiCallable[_following_pb2.StackWebhookRequest, _following_pb2.StackWebhookResponse]
@@ -220,6 +221,7 @@ class ControlAsyncStub(ControlStub):
     PlanFollowing: _aio.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.PlanFollowingResponse]  # type: ignore[assignment]
     UnfollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]  # type: ignore[assignment]
     SyncStack: _aio.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.SyncStackResponse]  # type: ignore[assignment]
+    PlanStackSync: _aio.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.PlanFollowingResponse]  # type: ignore[assignment]
     SuspendStack: _aio.UnaryUnaryMultiCallable[_following_pb2.SuspendStackRequest, _following_pb2.SuspendStackResponse]  # type: ignore[assignment]
     ListFollowedStacks: _aio.UnaryUnaryMultiCallable[_following_pb2.ListFollowedStacksRequest, _following_pb2.ListFollowedStacksResponse]  # type: ignore[assignment]
     StackWebhook: _aio.UnaryUnaryMultiCallable[_following_pb2.StackWebhookRequest, _following_pb2.StackWebhookResponse]  # type: ignore[assignment]
@@ -703,6 +705,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _following_pb2.SyncStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_following_pb2.SyncStackResponse, _abc.Awaitable[_following_pb2.SyncStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PlanStackSync(
+        self,
+        request: _following_pb2.SyncStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_following_pb2.PlanFollowingResponse, _abc.Awaitable[_following_pb2.PlanFollowingResponse]]: ...
 
     @_abc_1.abstractmethod
     def SuspendStack(

@@ -669,7 +669,7 @@ Global___FollowStackResponse: _TypeAlias = FollowStackResponse  # noqa: Y015
 
 @_typing.final
 class PlanFollowingResponse(_message.Message):
-    """What the first deploy after FollowStack would change. Nothing is stored or built."""
+    """What the first deploy after FollowStack or SyncStack would change. Nothing is stored or built."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

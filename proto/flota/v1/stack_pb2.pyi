@@ -2004,8 +2004,6 @@ Global___GetStackResponse: _TypeAlias = GetStackResponse  # noqa: Y015
 
 @_typing.final
 class PlanStackAbortRequest(_message.Message):
-    """Continues or aborts a stack's release that is held or running canaries."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
@@ -2025,6 +2023,8 @@ Global___PlanStackAbortRequest: _TypeAlias = PlanStackAbortRequest  # noqa: Y015
 
 @_typing.final
 class DecideReleaseRequest(_message.Message):
+    """Continues or aborts a stack's release that is held or running canaries."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int

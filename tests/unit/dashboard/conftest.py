@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import grpc
 import pytest
 from aiohttp.test_utils import TestServer
 from jinja2 import Undefined
@@ -141,6 +142,15 @@ class Site:
         async for _ in self.cluster.changes(10):
             if condition():
                 return
+
+
+def fail_with(monkeypatch: pytest.MonkeyPatch, site: Site, call: str, code: grpc.StatusCode) -> None:
+    """Make a call of the dashboard fail, as one does that an older leader lacks."""
+
+    async def fail(_: object) -> None:
+        raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(), "Method not found!")
+
+    monkeypatch.setattr(site.cluster.session.control, call, fail)
 
 
 @pytest.fixture

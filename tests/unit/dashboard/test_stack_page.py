@@ -3,16 +3,17 @@
 import copy
 import re
 
+import grpc
 import pytest
 
 from flota.dashboard.rendering.actions import JOBS
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.specs.access.ownership import STACK
-from flota.v1.following_pb2 import FollowStackRequest
+from flota.v1.following_pb2 import FollowStackRequest, SyncStackRequest
 from flota.v1.logs_pb2 import SubscribeLogsMessage
 from flota.v1.stack_pb2 import Release
 from tests.simulation.orchestration.followed import Servers
-from tests.unit.dashboard.conftest import Site
+from tests.unit.dashboard.conftest import Site, fail_with
 
 pytestmark = pytest.mark.slow
 
@@ -60,6 +61,17 @@ async def test_a_held_release_is_aborted_or_promoted(site: Site, button, image, 
     await site.shows("/stacks/shop", "(?s)\\A(?!.*/promote)")
 
 
+async def test_a_release_can_be_aborted_while_the_leader_cannot_plan_that(site: Site, monkeypatch):
+    await site.deploy(file("web"))
+    await site.deploy(file("crash"), fails=True)
+    fail_with(monkeypatch, site, "PlanStackAbort", grpc.StatusCode.UNIMPLEMENTED)
+    question = await site.press("/stacks/shop", "Abort")
+    assert "removes those that the release has added" in question
+    await site.confirm(question)
+    await site.server.app[JOBS].of("stack shop").task
+    assert site.daemon.cluster.service("shop_web").spec.task.container.image.startswith("web")
+
+
 async def test_an_abort_shows_what_it_restores_and_removes_before_it_does(site: Site):
     await site.deploy(file("web"))
     await site.deploy(file("crash") + file("cache").removeprefix("services:\n").replace("web:", "cache:"), fails=True)
@@ -100,7 +112,8 @@ async def test_a_followed_stack_is_synced_and_shows_a_failed_commit_beside_the_r
     await site.shows("/stacks/shop", 'state ok">synced')
 
     bad = git.push("services: [")[:10]
-    await site.press("/stacks/shop", "Sync now")
+    assert f"Commit {bad} cannot be deployed" in await site.press("/stacks/shop", "Sync now")
+    await site.cluster.session.control.SyncStack(SyncStackRequest(name="shop"))
     await site.shows("/", "1 stack needs attention")
     page = await site.shows("/stacks/shop", f"(?s)<dd>commit {good}.*Commit {bad} failed")
     assert f"commit {bad} of stack shop failed <time" in page
@@ -108,7 +121,7 @@ async def test_a_followed_stack_is_synced_and_shows_a_failed_commit_beside_the_r
     await site.shows("/stacks", f"Commit {bad} failed")
 
     repaired = git.push(file("other"))[:10]
-    await site.press("/stacks/shop", "Sync now")
+    await site.confirm(await site.press("/stacks/shop", "Sync now"))
     await site.shows("/stacks/shop", f'(?s)<dd>commit {repaired}.*state ok">synced')
 
 

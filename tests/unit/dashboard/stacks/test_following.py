@@ -1,11 +1,19 @@
 """The forms that follow a repository and stop that. tests/cluster/dashboard/test_first_day.py has a real one."""
 
+import grpc
 import pytest
 
 from flota.client.stacks.git_sync import followed
 from flota.manager.controllers.git_sync.loop import FollowedStacks
+from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.errors import PermissionDenied
+from flota.specs.access.passwords import without_login
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.following_pb2 import FollowStackRequest, SyncStackRequest
+from flota.v1.stack_pb2 import StackPlan
+from flota.v1.users_pb2 import USER_ROLE_OPERATOR, InviteUserRequest
 from tests.simulation.orchestration.followed import Servers
-from tests.unit.dashboard.conftest import Site
+from tests.unit.dashboard.conftest import Site, fail_with
 from tests.unit.dashboard.logins import log_in
 from tests.unit.dashboard.routed import routed
 
@@ -22,6 +30,11 @@ def git(daemon) -> Servers:
     servers.push(WEB)
     daemon.control.followed = FollowedStacks(daemon.operations, servers, daemon.control.followers, lambda _: False)
     return servers
+
+
+async def follow(site: Site, **settings) -> None:
+    spec = {"url": FORM["url"], "branch": "main", **settings}
+    await site.cluster.session.control.FollowStack(FollowStackRequest(name="shop", spec=spec))
 
 
 async def test_a_repository_is_followed_after_its_plan_and_until_that_is_stopped(site: Site, git: Servers) -> None:
@@ -53,6 +66,9 @@ async def test_the_plan_names_a_replaced_stack_and_is_shown_again_after_a_commit
     [
         ({"url": "https://ann:hunter2@git.test/shop"}, WEB, "put that into a secret, chosen under “Login”"),
         ({"url": "https://hunter2@git.test/shop"}, WEB, "a login in the URL"),
+        ({"url": "https://ann:hunter2/x@git.test/shop"}, WEB, "a login in the URL"),
+        ({"url": "https://ann@corp.test:x@hunter2@git.test/shop"}, WEB, "a login in the URL"),
+        ({"url": "htps://hunter2@git.test/shop"}, WEB, "https://HOST/PATH"),
         ({"every": "often"}, WEB, "time between checks"),
         ({"name": "sh op"}, WEB, "sh op"),
         ({}, "services: {web: {image: '${TAG}'}}", "cannot be deployed"),
@@ -65,6 +81,60 @@ async def test_a_refused_form_keeps_all_but_a_login(site: Site, git: Servers, ty
     assert "://git.test/shop" in page.partition('id="notes"')[0]
     assert "hunter2" not in page
     assert not await followed(site.cluster.session)
+
+
+@pytest.mark.parametrize(
+    "url", ["git@host:a/b", "ssh://git@host:22/a", "sftp://ann@host/a", "https://host:8443/@a/b", "https://host/a:b@c"]
+)
+def test_a_url_without_a_password_stays_whole(url: str) -> None:
+    assert without_login(url) == url
+
+
+@pytest.mark.parametrize("prunes", [False, True])
+async def test_a_sync_shows_what_it_undoes_and_removes_before_it_does(site: Site, git: Servers, prunes: bool) -> None:
+    await site.deploy("services: {web: {image: 'web:0'}, db: {image: 'db:1'}}")
+    await follow(site, prune=prunes)
+    question = await site.press("/stacks/shop", "Sync now")
+    assert "<del>web:0" in question.replace("</mark>", "").replace("<mark>", "")
+    assert ("remove service</span> shop_db" in question) == prunes
+    assert not (await followed(site.cluster.session))["shop"].status.applies_all
+    assert "is being synced" in await site.confirm(question)
+    assert (await followed(site.cluster.session))["shop"].status.applies_all
+
+
+async def test_the_plan_of_a_sync_has_the_owners_rights_and_hides_its_values_from_others(site: Site, git) -> None:
+    git.push("services: {web: {image: 'web:1', environment: {KEY: hunter2}, volumes: ['/etc:/host']}}")
+    await follow(site)
+
+    async def plan_for(name: str, stack: str) -> StackPlan:
+        call = InviteUserRequest(name=name, role=USER_ROLE_OPERATOR, stacks=[stack])
+        await site.cluster.session.users.InviteUser(call)
+        serial = site.daemon.cluster.store.cluster.users[name].serial
+        caller = Caller(Kind.CALLER_USER, user=name, serial=serial, user_role=call.role, stacks=frozenset([stack]))
+
+        async def ask() -> StackPlan:
+            set_caller(caller)
+            return (await site.daemon.control.PlanStackSync(SyncStackRequest(name="shop"), None)).plan
+
+        return site.daemon.run(ask())
+
+    plan = await plan_for("olga", "shop")
+    assert {step.action for step in plan.steps} == {"create"}
+    assert "environment.KEY" in str(plan)
+    assert "hunter2" not in str(plan)
+    assert "hunter2" in await site.post("/stacks/shop/sync")
+    with pytest.raises(PermissionDenied):
+        await plan_for("bea", "blog")
+
+
+async def test_a_sync_asks_without_a_plan_only_if_the_leader_lacks_the_call(site: Site, git, monkeypatch) -> None:
+    await follow(site)
+    fail_with(monkeypatch, site, "PlanStackSync", grpc.StatusCode.FAILED_PRECONDITION)
+    assert 'name="confirmed"' not in await site.post("/stacks/shop/sync")
+    fail_with(monkeypatch, site, "PlanStackSync", grpc.StatusCode.UNIMPLEMENTED)
+    question = await site.post("/stacks/shop/sync")
+    assert "may remove" in question
+    assert "is being synced" in await site.confirm(question)
 
 
 async def test_only_those_who_may_deploy_get_the_form(routed: Site) -> None:
