@@ -17,6 +17,7 @@ async def warn_of_blocked_failovers(session: Session) -> None:
             unless = "" if claims.volumes else ", unless that is on a network file system"
             echo(
                 f"flota: warning: volume {volume} does not fail over to its copy, because service {name} also needs "
-                f"{left}{unless}; if it can do without: flota service update --lost-after 15s {shell_words(name)}",
+                f"{left}{unless}; if it can do without, {failover.CREATE_PATH}, and run: "
+                f"flota service update --lost-after 15s {shell_words(name)}",
                 err=True,
             )

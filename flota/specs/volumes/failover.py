@@ -14,6 +14,9 @@ from flota.specs.volumes.writers import is_global, is_only_writer
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import OnLoss
 
+# flota does not create a bind source again on another node, because a share may just not be mounted there.
+CREATE_PATH = "create the path on each node that may get a copy"
+
 
 def may_leave(spec: ServiceSpec) -> bool:
     """Whether the user lets the service use whatever another node has at its paths."""
@@ -27,8 +30,8 @@ def failover_volumes(specs: Iterable[ServiceSpec]) -> set[str]:
 
 
 def followed_volume(spec: ServiceSpec, volumes: Collection[str]) -> str:
-    """Return one of the volumes that the service's tasks follow to another node, or ""."""
-    return "" if is_global(spec) else min(claims_of(spec).sources.intersection(volumes), default="")
+    """Return one of the volumes that fail over only together with the service, because it writes to them; or ""."""
+    return "" if is_global(spec) else min(claims_of(spec).written.sources.intersection(volumes), default="")
 
 
 def host_claims(spec: ServiceSpec) -> Claims:
@@ -51,4 +54,4 @@ def in_words(claim: Claim) -> str:
 def ways_out() -> Diagnostic:
     """What a user can change so that the failover takes place."""
     text = "keep those files in a volume with the same copies; or, if the service can do without them, "
-    return text + "set x-flota.lost_after: 15s" + setting(" (--lost-after 15s)")
+    return text + "set x-flota.lost_after: 15s" + setting(" (--lost-after 15s)") + f", and {CREATE_PATH}"

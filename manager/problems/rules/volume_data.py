@@ -111,7 +111,7 @@ FAILOVER_BLOCKED = Code(
     "failover-blocked",
     "copies",
     WARNING,
-    meaning="A service mounts a volume with `on-loss=copy`, and also writes to a local bind mount, to a volume whose "
+    meaning="A service writes to a volume with `on-loss=copy`, and also to a local bind mount, to a volume whose "
     "`device` is a path, or to a `VOLUME` of its image. A failover would leave those files behind, so no copy is "
     "promoted: all services of the volume wait for a lost node.",
     remedy="Keep those files in a volume with the same copies, or the bind source on a network file system. If the "
@@ -163,6 +163,9 @@ def _ways_out(view: View, service: Service, task: Task, home: BindHome) -> Diagn
     fix = Diagnostic(f"let it run on {home.hostname} again")
     if node is not None and node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         fix += ": " + offer(f"flota node update --availability active {shell_words(home.hostname)}")
+    elif apart := [one for one in homes.binding_homes(task, view.store) if one.node_id != home.node_id]:
+        # A failover has taken a volume that the task reads.
+        fix += ", once that node is ready: " + offer(f"flota volume move {shell_words(apart[0].name, home.hostname)}")
     if may_leave(service.spec) and not task.node_id:
         fix += "; or copy the files to the same path on a node that may run it; see: "
         return fix + offer(f"flota service explain {shell_words(name)}")
@@ -188,8 +191,9 @@ def blocked_failovers(view: View, service: Service) -> Findings:
     if left:
         text = f"service {name} cannot fail over to the copy of volume {volume}: {left[0]} stays on its node"
         command = offer(f"flota service update --lost-after 15s {shell_words(name)}")
-        fix = "keep those files in a volume with the same copies; or, if the service can do without them: " + command
-        yield FAILOVER_BLOCKED.problem(service, text, fix)
+        fix = "keep those files in a volume with the same copies; or, if the service can do without them"
+        fix += f", {failover.CREATE_PATH}, and run" if claims else ""
+        yield FAILOVER_BLOCKED.problem(service, text, f"{fix}: " + command)
 
 
 @each_service

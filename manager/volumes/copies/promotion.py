@@ -24,6 +24,7 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import Wording, mention, offer, setting
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_terminal, task_name
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.copies import every, lease_of
 from flota.specs.volumes.states import compare, of_sync_cycle
 from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
@@ -98,13 +99,13 @@ def stop_writers(tx: Transaction, promotion: Promotion, now: float, rng: Random)
 
 
 def _writers(homes: Sequence[VolumeHome], tables: ReadTables) -> tuple[Task, ...]:
+    tasks = tables.tasks.by("node", homes[0].node_id)
+    return tuple(task for task in tasks if not is_terminal(task) and _writes_to(homes, task))
+
+
+def _writes_to(homes: Sequence[VolumeHome], task: Task) -> bool:
     names = {home.name for home in homes}
-    return tuple(
-        task
-        for task in tables.tasks.by("node", homes[0].node_id)
-        if not is_terminal(task)
-        and any(not one.read_only and expand(one.source, task, None) in names for one in task.spec.container.mounts)
-    )
+    return any(expand(source, task, None) in names for source in claims_of(task).written.sources)
 
 
 def current(planned: VolumeHome, tables: ReadTables) -> VolumeHome:
@@ -164,15 +165,17 @@ def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str, unfit: 
             f"a task could not start on {usable[0].hostname}, which has the copy: {unfit[usable[0].node_id]}; "
             f"wait for {homes[0].hostname}, or go on without that data: for a path or a VOLUME, give the service "
             + setting("--lost-after 15s", "x-flota.lost_after: 15s")
-            + ", and for a volume, on-loss=empty"
+            + f", and for a volume, on-loss=empty; create on {usable[0].hostname} each path that it lacks"
         )
     return max(fit, key=lambda copy: (not why_no_start(homes[0], copy, tables), not _is_gone(homes, copy, tables)))
 
 
 def followers(homes: Sequence[VolumeHome], tables: ReadTables) -> list[Task]:
-    """Return the next task of each slot that must follow the volumes to their copy."""
-    future = group_of(homes[0], tables).future
-    return [task for task in future if any(mounting(home.name, [task]) for home in homes)]
+    """Return the next task of each slot that writes to the volumes, and so must follow them to their copy.
+
+    A reader that cannot follow waits alone: a database does not stay down for the job that dumps it.
+    """
+    return [task for task in group_of(homes[0], tables).future if _writes_to(homes, task)]
 
 
 def _is_gone(homes: Sequence[VolumeHome], copy: VolumeCopy, tables: ReadTables) -> bool:

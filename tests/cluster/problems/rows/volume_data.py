@@ -181,7 +181,7 @@ def local_bind_mount_beside_a_copied_volume(scene):
     (dumps := scene.folder / "dumps").mkdir()
     mount = "source=journal,target=/data"
     scene.service("journal", "--mount", mount)
-    scene.service("dumper", "--mount", f"{mount},readonly", "--mount", f"type=bind,source={dumps},target=/dumps")
+    scene.service("dumper", "--mount", mount, "--mount", f"type=bind,source={dumps},target=/dumps")
     # Only the changed service is judged, so this is not refused.
     scene.flota("service", "update", "--mount-add", f"{mount},copies=2,on-loss=copy", "journal")
     problem = yield

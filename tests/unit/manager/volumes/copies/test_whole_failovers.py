@@ -33,7 +33,7 @@ COPIED = "data,copies=2,every=4s,on-loss=copy,lease=5s"
 PLAIN, WITH_BIND = service("db", COPIED), service("db", COPIED, "/srv")
 DISPOSABLE = changed(WITH_BIND, spec__lost_after__duration=15)
 WITH_DEVICE = service("db", COPIED, "path,volume-opt=o=bind,volume-opt=device=/srv")
-READER = service("dump", "data,ro", "/srv")
+READER, WRITER = service("dump", "data,ro", "/srv"), service("dump", "data", "/srv")
 WRITTEN = {"status__container__held_volumes": ["/home"], "status__container__kept_volumes": {"/home": "db@a/volumes/0"}}
 LOCAL, SHARED = having("abc", local="abc"), having("abc")
 
@@ -58,15 +58,19 @@ class AskingLeader(Leader):
     local_bind=("a", "bind source /srv, which is not on a network", LOCAL, {}, WITH_BIND),
     shared_bind=("b", "", SHARED, {}, WITH_BIND),
     disposable_bind=("b", "", LOCAL, {}, DISPOSABLE),
-    lacking_source=("a", "no such path", having("a"), {}, DISPOSABLE),
+    lacking_source=("a", "create on b each path that it lacks", having("a"), {}, DISPOSABLE),
     read_source=("b", "", LOCAL, {}, service("db", COPIED, "/srv,ro")),
     file_of_the_node=("b", "", LOCAL, {}, service("db", COPIED, "/etc/localtime")),
     device=("a", "whose device is a path on a", LOCAL, {}, WITH_DEVICE),
     written_volume=("a", "its image's VOLUME /home", LOCAL, WRITTEN, PLAIN),
     disposable_volume=("b", "", LOCAL, WRITTEN, changed(PLAIN, spec__lost_after__duration=15)),
-    bind_of_a_reader=("a", "dump.1 also needs bind source /srv", LOCAL, {}, PLAIN, READER),
+    bind_of_a_reader=("b", "", LOCAL, {}, PLAIN, READER),
+    bind_of_a_writer=("a", "dump.1 also needs bind source /srv", LOCAL, {}, PLAIN, WRITER),
     volume_of_a_reader=(
-        "a", "volume own, which would stay on a", LOCAL, {}, PLAIN, service("dump", "data,ro", "own"),
+        "b", "", LOCAL, {}, PLAIN, service("dump", "data,ro", "own"), home(name="own", writers=["dump"]),
+    ),
+    volume_of_a_writer=(
+        "a", "volume own, which would stay on a", LOCAL, {}, PLAIN, service("dump", "data", "own"),
         home(name="own", writers=["dump"]),
     ),
     other_copy=(
@@ -91,6 +95,7 @@ async def test_a_copy_is_promoted_only_where_the_tasks_find_all_their_data(expec
     may_return=("--lost-after 15s", WITH_BIND),
     given_up=("", DISPOSABLE),
     removed=("", WITH_BIND, NO_NODE_A),
+    reader=("", PLAIN, READER),
 )
 @on_virtual_time
 async def test_a_user_cannot_strand_a_service_whose_node_may_return(expected, given):
@@ -118,7 +123,8 @@ def test_a_cache_on_the_former_home_does_not_hold_the_task():
     deployed=("", LOCAL, WITH_BIND, WITH_BIND),
     added_bind=("/srv stays", LOCAL, PLAIN, WITH_BIND),
     added_failover=("/srv stays", LOCAL, service("db", "data", "/srv"), WITH_BIND),
-    reader=("the copy of volume data", LOCAL, None, READER),
+    reader=("", LOCAL, None, READER),
+    other_writer=("the copy of volume data", LOCAL, None, WRITER),
 )
 @on_virtual_time
 async def test_a_service_that_could_never_fail_over_is_refused(expected, given):
@@ -143,11 +149,22 @@ async def test_status_names_a_deployed_service_that_cannot_fail_over(expected, g
     assert says("".join(problem.text for problem in problems), expected)
 
 
+@cases(writer=(1, WRITER), reader=(0, READER))
 @on_virtual_time
-async def test_status_names_a_reader_once_another_service_makes_the_volume_fail_over():
-    store = store_with(READER, task(of=READER))
+async def test_status_names_a_writer_once_another_service_makes_the_volume_fail_over(expected, given):
+    store = store_with(given[0], task(of=given[0]))
     async with running(BindTracker(store, CLOCK, LOCAL)):
         assert not await found(store, NOW, "failover-blocked")
         await put(store, PLAIN)
         await asyncio.sleep(1)
-        assert len(await found(store, NOW, "failover-blocked")) == 1
+        assert len(await found(store, NOW, "failover-blocked")) == expected
+
+
+@cases(failed_over=(True, home("b"), node("b", "data")), same_node=(False, home(), node("b")))
+@on_virtual_time
+async def test_status_tells_a_reader_that_a_failover_has_left_behind_how_to_run_again(expected, given):
+    waiting = task("", of=READER)
+    waiting.bind_search.SetInParent()
+    store = store_with(PLAIN, READER, A_DOWN, *given, ended(of=READER), waiting)
+    (problem,) = await found(store, NOW, "bind-source-missing")
+    assert ("flota volume move data a" in str(problem.fix)) == expected
