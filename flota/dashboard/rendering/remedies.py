@@ -35,11 +35,15 @@ class Remedy(NamedTuple):
 
 def remedies(problem: Problem, cluster: Watched, rights: Rights) -> list[Remedy]:
     """Return the buttons for a problem, in the order of its fix."""
+    if form := _form_for(problem, rights):
+        return [form]
     return [button for line in problem.commands.lines for button in _buttons(line, problem, cluster, rights)]
 
 
 def fix_in_words(problem: Problem, cluster: Watched, rights: Rights, path: str) -> str:
     """Return a problem's fix for the page at `path`. It names the buttons in place of their commands."""
+    if (form := _form_for(problem, rights)) and form.url != path:
+        return f"press “{form.label}”"
 
     def button(line: str) -> str:
         if shlex.split(line)[1:2] == ["logs"] and not rights.read_logs(problem.stack):
@@ -50,6 +54,16 @@ def fix_in_words(problem: Problem, cluster: Watched, rights: Rights, path: str) 
         return f"press {' and '.join(f'“{one.label}”' for one in found)}" if found else ""
 
     return for_page(Diagnostic.read(problem.diagnostic, problem.fix), button)
+
+
+def _form_for(problem: Problem, rights: Rights) -> Remedy | None:
+    """Return the link to a form, for a fix whose command has placeholders and is therefore not offered."""
+    match problem.code:
+        case "no-notifier" if rights.admin:
+            return Remedy("Add a notifier", "/notifications")
+        case "volume-unprotected" if rights.change(problem.stack):
+            return Remedy("Plan backups", "/resources/volumes")
+    return None
 
 
 def _buttons(line: str, problem: Problem, cluster: Watched, rights: Rights) -> Iterator[Remedy]:
@@ -153,8 +167,6 @@ def _for_admins(command: list[str], cluster: Watched) -> Iterator[Remedy]:
     match command:
         case ["volume", "promote", name]:
             yield Remedy("Promote a copy", f"/resources/volumes/{segment(name)}/promote")
-        case ["notify", "add", "URL"]:
-            yield Remedy("Add a notifier", "/notifications")
         case ["notify", "test", name]:
             yield Remedy("Send a test", f"/notifications/{segment(name)}/test", f"Send a test message to {name}?")
         case ["user", "invite", name]:

@@ -7,6 +7,8 @@ import pytest
 from flota.client.services import change
 from flota.dashboard.state.cluster import list_problems
 from flota.dashboard.state.tones import tone_of
+from flota.manager.problems.rules.checks import NO_NOTIFIER
+from flota.manager.problems.rules.volumes import UNPROTECTED
 from flota.specs.messages.problems import by_cause
 from flota.specs.rollout.updates import is_paused
 from flota.v1.control_pb2 import PauseUpdateRequest
@@ -93,6 +95,20 @@ async def test_a_button_reads_its_command_as_a_shell_does(routed: Site, report):
     await report(problem("node", "w1", fix="flota node rm 'w1'"))
     await log_in(routed, "ada", "admin")
     assert len(Forms(await routed.get("/")).by_button) == 1
+
+
+async def test_advice_leads_to_its_form_for_those_who_may_use_it(routed: Site, report):
+    await report(
+        problem("swarm", "swarm", "ADVICE", code=NO_NOTIFIER.name),
+        problem("service", "shop_web", "ADVICE", code=UNPROTECTED.name, stack="shop"),
+    )
+    for user, labels in (
+        (("bea", "operator", "blog"), set()),
+        (("otto", "operator", "shop"), {"Plan backups"}),
+        (("ada", "admin"), {"Add a notifier", "Plan backups"}),
+    ):
+        await log_in(routed, *user)
+        assert set(re.findall(">(Add a notifier|Plan backups)</a>", await routed.get("/"))) == labels
 
 
 async def test_remedies_are_offered_by_role_and_stack(routed: Site, report):
