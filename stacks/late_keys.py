@@ -40,7 +40,7 @@ _OF_SWARM = frozenset({
 # What follows a key in a file, for keys of which only some values were ignored.
 _VALUES = {
     "entrypoint": r"""(?:\[\s*\]|""|'')""",
-    PULL_POLICY: r"""["']?(?!always|missing|if_not_present|build)[\w$]""",
+    PULL_POLICY: r"""["']?(?!always|missing|if_not_present)[\w$]""",
     RESTART: r"\W?(?:true|\$)",
 }
 _WARNING = re.compile(r"(?:^|: )([a-z0-9_.]+)(?:: .*)? \(([^()]*)\) is ignored")
@@ -80,15 +80,15 @@ def parts_of(entry: str) -> tuple[str, str]:
     return subject, key
 
 
-def services_with(stack: Stack, key: str) -> set[str]:
-    """Return the names of the services to which the key is applied."""
-    return {subject for subject, applied in map(parts_of, stack.applied_keys) if applied == key}
+def has_pull_policy(stack: Stack, service: str, policy: str) -> bool:
+    """Whether that value of `pull_policy` is applied to the service."""
+    key = entry(WITHHELD, service, PULL_POLICY, policy)
+    return key in stack.applied_keys and key not in stack.unapplied
 
 
 def refuse_never_pulled(stack: Stack) -> None:
     """Refuse `pull_policy: never` for the images that a commit does not build. The leader asks their registries."""
-    names = services_with(stack, PULL_POLICY)
-    for spec in (spec for spec in stack.services if spec.annotations.name in names):
+    for spec in (spec for spec in stack.services if has_pull_policy(stack, spec.annotations.name, "never")):
         stack.applied_keys.discard(entry(WITHHELD, name := spec.annotations.name, PULL_POLICY, "never"))
         if stack.build_of(spec) is None:
             text = f"{PULL_POLICY} ({name}) is not supported: a followed stack looks its images up in their registries"

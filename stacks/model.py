@@ -10,7 +10,7 @@ from flota.stacks.errors import one_line
 from flota.v1.findings_pb2 import FileLocation
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
-from flota.v1.stack_pb2 import StackRevision, StackSource, StackSpec
+from flota.v1.stack_pb2 import StackOrigin, StackRevision, StackSource, StackSpec
 
 if TYPE_CHECKING:
     from flota.stacks.project_files import Shipment
@@ -47,6 +47,9 @@ class Stack:
     additions: dict[str, StackSpec.Additions] = field(default_factory=dict)
     # The images to build first, if images are built.
     builds: list[Build] = field(default_factory=list)
+    # The keys of the services whose `build` is not among them, and of those among these that have no `image`.
+    unbuilt: list[str] = field(default_factory=list)
+    unbuilt_without_image: set[str] = field(default_factory=set)
     warnings: list[str] = field(default_factory=list)
     # Image names that several services use for different builds.
     ambiguous_images: set[str] = field(default_factory=set)
@@ -66,6 +69,7 @@ class Stack:
     applied_keys: set[str] = field(default_factory=set)
     lists_keys: bool = True
     restarts_with: dict[str, list[str]] = field(default_factory=dict)
+    origin: StackOrigin | None = None
     # The revision that a rollback restores. Its names are those of exact versions.
     restored: StackRevision | None = None
 
@@ -111,6 +115,7 @@ class Stack:
         stack.restarts_with = {service: list(others.names) for service, others in spec.restarts_with.items()}
         stack.additions = dict(spec.additions)
         stack.source = spec.compose if spec.HasField("compose") else None
+        stack.origin = spec.origin if spec.HasField("origin") else None
         return stack
 
     def to_message(self) -> StackSpec:
@@ -135,6 +140,7 @@ class Stack:
             restarts_with={name: StackSpec.Services(names=others) for name, others in self.restarts_with.items()},
             additions=self.additions,
             compose=self.source,
+            origin=self.origin,
         )
 
 

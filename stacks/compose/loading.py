@@ -70,8 +70,8 @@ class Project:
     disabled: dict[str, Map] = field(default_factory=dict)
     # The folder at which relative paths start.
     folder: str = "."
-    # Those of `unset` that only the builds of services with an `image` use.
-    unset_in_builds: frozenset[str] = frozenset()
+    # Those of `unset` that only builds use, and the services of those builds.
+    unset_in_builds: Mapping[str, set[str]] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -149,23 +149,27 @@ def load(
                     name_built_images(tree, stack)
         except ComposeError as error:
             raise explained(error, loader.unset) from None
-    unset, in_builds = loader.unset, frozenset[str]()
+    unset, in_builds = loader.unset, dict[str, set[str]]()
     if with_variables and unset:
-        loose = [(gap.unset, False) for gap in loader.loose_gaps if not (name and gap.path == ("name",))]
+        loose = [(gap.unset, "") for gap in loader.loose_gaps if not (name and gap.path == ("name",))]
         unset, in_builds = _first_uses([*loose, *reached(tree, disabled, values)], unset)
     return Project(tree, values, unset, [*notes, *passed_over], disabled, folder, in_builds)
 
 
 def _first_uses(
-    uses: Sequence[tuple[Mapping[str, Place], bool]], order: Iterable[str]
-) -> tuple[dict[str, Place], frozenset[str]]:
+    uses: Sequence[tuple[Mapping[str, Place], str]], order: Iterable[str]
+) -> tuple[dict[str, Place], dict[str, set[str]]]:
     """Return `Project.unset` and `unset_in_builds` for the results of `reached`."""
     needed: dict[str, Place] = {}
     optional: dict[str, Place] = {}
-    for unset, is_optional in reversed(uses):
-        (optional if is_optional else needed).update(unset)
+    for unset, built in reversed(uses):
+        (optional if built else needed).update(unset)
+    in_builds: dict[str, set[str]] = {}
+    for unset, built in uses:
+        for name in unset.keys() - needed.keys():
+            in_builds.setdefault(name, set()).add(built)
     places = optional | needed
-    return {name: places[name] for name in order if name in places}, frozenset(optional.keys() - needed.keys())
+    return {name: places[name] for name in order if name in places}, in_builds
 
 
 def explained(error: ComposeError, unset: Mapping[str, Place]) -> ComposeError:

@@ -53,29 +53,25 @@ def _is_read(path: Sequence[str | int]) -> bool:
 
 def reached(
     tree: Map, disabled: Mapping[str, Map], environment: Mapping[str, str]
-) -> Iterator[tuple[Mapping[str, Place], bool]]:
-    """Yield the unset variables that a finished project uses, and whether only an optional build does.
-
-    A build is optional if its service names an image.
-    """
+) -> Iterator[tuple[Mapping[str, Place], str]]:
+    """Yield the unset variables that a finished project uses, and the service if its build uses them."""
     services = tree["services"].values()
-    yield unset_in(environment.get("COMPOSE_PROFILES")), False
+    yield unset_in(environment.get("COMPOSE_PROFILES")), ""
     bases = {base for service in (*services, *disabled.values()) for base in _bases_of(service)}
     for name, service in disabled.items():
         for gap in service.gaps or ():
             if (key := gap.path[0]) in ("profiles", "extends") or (key in ("build", "image") and name in bases):
-                yield gap.unset, False
-    for service in services:
-        is_optional = bool(service.get("image"))
-        yield from ((gap.unset, is_optional and gap.path[0] == "build") for gap in service.gaps or ())
+                yield gap.unset, ""
+    for service_name, service in tree["services"].items():
+        yield from ((gap.unset, service_name if gap.path[0] == "build" else "") for gap in service.gaps or ())
         for name, value in service.get("build", {}).get("args", {}).items():
-            yield unset_in(environment.get(name) if value is None else value), is_optional
+            yield unset_in(environment.get(name) if value is None else value), service_name
         for owner in (service, *(hook for kind in HOOKS for hook in service.get(kind, ()))):
             values = (*owner.get("environment", {}).values(), *owner.get("labels", {}).values())
-            yield from ((unset, False) for unset in map(unset_in, values) if unset)
+            yield from ((unset, "") for unset in map(unset_in, values) if unset)
     for entry in _used_objects(tree):
-        yield from ((gap.unset, False) for gap in entry.gaps or ())
-        yield unset_in(environment.get(entry.get("environment", ""))), False
+        yield from ((gap.unset, "") for gap in entry.gaps or ())
+        yield unset_in(environment.get(entry.get("environment", ""))), ""
 
 
 def _bases_of(service: Mapping[str, Any]) -> Iterator[str]:

@@ -1,14 +1,14 @@
 """Reads `build:` of a stack's services. Services with the same image name and settings share one build."""
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, context_name
 from flota.specs.errors import did_you_mean
 from flota.specs.images.platforms import architecture_in
-from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote
+from flota.stacks.compose.canonical.builds import SERVICE_CONTEXT, is_remote, is_repository
 from flota.stacks.compose.finalization import name_built_images
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation, copy
@@ -42,6 +42,7 @@ class Build:
     service: str
     # The service's image first, then `tags`.
     names: tuple[str, ...]
+    # An absolute path, or the URL of a Git repository.
     context: str
     # `dockerfile` is a path, absolute or relative to the context. `inline` is the text of an inline Dockerfile.
     dockerfile: str
@@ -74,19 +75,25 @@ class Build:
     architectures: tuple[str, ...] = ()
 
 
-def take_builds(project: Project, stack: str, *, building: bool, preview: bool) -> tuple[Project, list[Build]]:
+def take_builds(
+    project: Project, stack: str, *, building: bool | Collection[str], preview: bool
+) -> tuple[Project, list[Build]]:
     """Return the project with an `image` in place of each `build` that is used, and those builds.
 
-    With `building`, every `build` is used. With `preview`, only the builds of services without an `image` are used.
-    With neither, a service without an `image` is refused. Raises ComposeError.
+    `building` has the keys of the services to build, or is True for all. If it is False, a service without an `image`
+    is refused, or with `preview` is built. Raises ComposeError.
     """
     if not any("build" in service for service in project.tree["services"].values()):
         return project, []
     project = replace(project, tree=copy(project.tree))
     services = project.tree["services"]
     location = SourceLocation(project.tree.place, ()).of(project.tree, "services")
-    used = [name for name, one in services.items() if "build" in one and (building or not one.get("image"))]
-    if used and not building and not preview:
+    used = [name for name, one in services.items() if "build" in one]
+    if building is False:
+        used = [name for name in used if not services[name].get("image")]
+    elif building is not True:
+        used = [name for name in used if name in building]
+    if used and building is False and not preview:
         location.of(services, used[0]).of(services[used[0]], "build").fail(
             "its image is built with flota stack deploy --build; or name an existing image with image:"
         )
@@ -147,8 +154,8 @@ def _build(group: list[str], location: SourceLocation, project: Project, built: 
         if key in _CACHES or key.startswith("x-") or key in _KNOWN or value in _HARMLESS.get(key, ()):
             continue
         location.of(given, key).fail(f"builds have no {key}: leave it out")
-    if is_remote(given["context"]):
-        location.of(given, "context").fail("only a folder of this machine can be built")
+    if is_remote(given["context"]) and not is_repository(given["context"]):
+        location.of(given, "context").fail("a folder is needed, or a Git repository as URL[#REF[:FOLDER]]")
     if (network := given.get("network")) and network not in _NETWORKS:
         location.of(given, "network").fail(f"{network!r} is not allowed; one of {', '.join(_NETWORKS)} is needed")
     if given.get("dockerfile") and given.get("dockerfile_inline"):

@@ -219,11 +219,11 @@ def _empty_entrypoint(spec: ServiceSpec, service: Map) -> bool:
 
 
 def _pull_policy(_: ServiceSpec, service: Map) -> bool:
-    # The client applies `never` when it pins the image. `build` matters only beside a build.
+    # The client applies `never` when it pins the image, and `build` when it chooses the builds.
     policy: str = service["pull_policy"]
     if policy not in ("never", "build") and not _PULLING.fullmatch(policy):
         raise _Unsupported("always, missing, never, build, daily, weekly or every_DURATION is needed")
-    return policy == "never"
+    return policy == "never" or (policy == "build" and "build" in service)
 
 
 def _runtime(spec: ServiceSpec, service: Map) -> bool:
@@ -298,7 +298,7 @@ def _refused_of_network(network: Mapping[str, Any]) -> Iterator[_Use]:
 def _without_effect(service: Map) -> Iterator[tuple[str, str]]:
     """Yield each key that another key or a flag of the command overrides, with the reason."""
     if service.get("build"):
-        yield "build", "image: is run as it is; flota stack deploy --build builds it"
+        yield "build", "an existing image is run as it is; flota stack deploy --build builds it"
     if service.get("network_mode") == NONE and service.get("ports"):
         yield "ports", "the service has network_mode: none"
     if key := overridden_gpus(service):

@@ -8,7 +8,7 @@ import hashlib
 import os
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -78,7 +78,7 @@ def translate_with_files(
     origin: Origin,
     storage: DeployedStorage | None = None,
     *,
-    building: bool = False,
+    building: bool | Collection[str] = False,
     preview: bool = False,
 ) -> Stack:
     """Like `translate`, but with the relative bind mounts replaced. `folder` is the project's. Raises ComposeError."""

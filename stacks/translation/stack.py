@@ -1,7 +1,7 @@
 """Converts a whole stack to messages, for `stack deploy`."""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from flota.specs.constraints import split as split_constraint
@@ -46,14 +46,15 @@ from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, RestartPoli
 
 
 @limited()
-def translate(project: Project, name: str, *, building: bool = False, preview: bool = False) -> Stack:
+def translate(project: Project, name: str, *, building: bool | Collection[str] = False, preview: bool = False) -> Stack:
     """Convert a finished project to the stack `name`. For the flags, see `take_builds`. Raises ComposeError."""
     try:
         ambiguous = ambiguous_images(project.tree["services"])
+        without_image = {key for key, service in project.tree["services"].items() if not service.get("image")}
         project, builds = take_builds(project, name, building=building, preview=preview)
-        if not building:
-            unset = {variable: at for variable, at in project.unset.items() if variable not in project.unset_in_builds}
-            project = replace(project, unset=unset)
+        unbuilt = [key for key, service in project.tree["services"].items() if "build" in service]
+        unused = {variable for variable, users in project.unset_in_builds.items() if users.issubset(unbuilt)}
+        project = replace(project, unset={key: at for key, at in project.unset.items() if key not in unused})
         with collecting() as notes:
             stack = _translate(project, name)
         stack.warnings = [located(text, project.tree["services"]) for text in (*stack.warnings, *notes)]
@@ -64,6 +65,7 @@ def translate(project: Project, name: str, *, building: bool = False, preview: b
             if service.get("deploy", {}).get("replicas") is None:
                 stack.unnamed_replicas.add(scoped(name, key))
         stack.builds, stack.ambiguous_images = builds, ambiguous
+        stack.unbuilt, stack.unbuilt_without_image = unbuilt, without_image.intersection(unbuilt)
         return stack
     except ComposeError as error:
         raise explained(error, project.unset) from None

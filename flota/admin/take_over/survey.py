@@ -24,7 +24,6 @@ from flota.specs.images.image_ownership import image_key
 from flota.specs.images.image_references import ImageReference
 from flota.specs.task_states import is_terminal
 from flota.stacks.compose.loading import project_folder
-from flota.stacks.default_files import DEFAULT_FILES
 from flota.stacks.model import Stack
 from flota.terminal.session import Session
 from flota.v1.control_pb2 import (
@@ -48,7 +47,7 @@ _MAX_SEARCHED_BYTES = 256 << 10
 async def survey(
     session: Session, docker: Docker, journals: Journals, stack: Stack, files: Sequence[str], node_id: str
 ) -> Facts:
-    """Return the facts. `files` are the command's Compose files, if it names any."""
+    """Return the facts. `files` are the command's Compose files."""
     facts = Facts(stack, await docker.containers(sizes_of_project=stack.name), await docker.volumes())
     facts.journal = journals.read(stack.name)
     facts.shared_volumes = journals.volumes_of_others(stack.name)
@@ -66,7 +65,6 @@ async def survey(
 
 
 def _locate_files(facts: Facts, files: Sequence[str]) -> None:
-    files = files or [next(name for name in DEFAULT_FILES if path_checks.is_file(name))]
     if "-" not in files:
         used = (file for container in facts.own for file in container.compose_files)
         read = set(map(os.path.realpath, files))

@@ -5,10 +5,12 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import detach_option, timeout_option
 from flota.cli.groups import Command
-from flota.cli.stack.project import file_options, load_stack, ship_option
+from flota.cli.stack.project import file_options, ship_option
 from flota.terminal.failures import BadFlag
 from flota.terminal.session import Session, with_session
 lazy from flota.admin.take_over.command import Flags, take_over
+lazy from flota.cli.stack.choice import choose
+lazy from flota.cli.stack.preparation import prepare
 lazy from flota.client.stacks import actions
 lazy from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 lazy from flota.client.stacks.reporting import Options
@@ -16,12 +18,13 @@ lazy from flota.specs.findings import Severity, at_least
 lazy from flota.terminal.progress.building import build_stack
 lazy from flota.terminal.stacks.planning import show_plan, warn_of_files
 lazy from flota.terminal.stacks.reporting import printing
-lazy from flota.terminal.stacks.shipping import read_storage, ship_files
+lazy from flota.terminal.stacks.shipping import ship_files
 
 
 @click.command(
     cls=Command,
     examples=[
+        "flota stack deploy",
         "flota stack deploy -c compose.yml shop",
         "flota stack deploy -c compose.yml -c production.yml --prune --with-registry-auth shop",
         "generate | flota stack deploy -c - shop",
@@ -48,7 +51,7 @@ lazy from flota.terminal.stacks.shipping import read_storage, ship_files
 )
 @click.option("--format", "form", type=click.Choice(["json", "yaml"]), help="Print the plan as JSON or YAML.")
 @click.option("--with-registry-auth", is_flag=True, help="Send your registry credentials to the workers.")
-@click.option("--build", "building", is_flag=True, help="First build the images of services with build:.")
+@click.option("--build", "building", is_flag=True, help="Build all services with build:, not only missing images.")
 @click.option(
     "--on-failure",
     type=click.Choice(["rollback", "hold"]),
@@ -88,35 +91,32 @@ async def deploy(
 ) -> None:
     """Deploy a stack from Compose files, or update it from them.
 
-    You can omit STACK when a file has a top-level name:.
+    Without arguments, a new stack gets the files and the name that Docker Compose would use.
     """
     if yes and not taking_over:
         raise BadFlag("--yes goes with --take-over: no other deploy asks")
     if taking_over and (detach or form):
         raise BadFlag(f"--take-over cannot be combined with {'--detach' if detach else '--format'}")
-    # As for a preview, `build:` needs no --build: Docker has the image.
-    preview = plan or taking_over
-    storage_of = await read_storage(session) if shipping else None
-    stack = load_stack(
-        files,
-        env_files,
+    choice = await choose(session, files, env_files, name)
+    stack = await prepare(
+        session,
+        choice,
         profiles,
-        name,
         building=building,
-        preview=preview,
+        preview=plan,
         shipping=shipping,
         taking_over=taking_over,
-        storage_of=storage_of,
+        resolve_image=resolve_image,
     )
     if not plan:
         await actions.check_applied(session, stack)
     shown = warn_of_files(stack.warnings)
-    source = ", ".join(files)
+    source = ", ".join(choice.paths)
     options = Options(
         prune, resolve_image, with_registry_auth, detach, stall_timeout, source, on_failure=on_failure or ""
     )
     if taking_over:
-        await take_over(session, stack, options, Flags(files, plan, yes, building, shipping, quiet))
+        await take_over(session, stack, options, Flags(choice.paths, plan, yes, building, shipping, quiet))
         return
     if plan or shipping or stack.builds:
         # The deploy itself checks this too, but only after the uploads and builds.

@@ -5,12 +5,14 @@ import click
 from flota.cli import completion
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.stack.project import file_options, load_stack, ship_option
+from flota.cli.stack.project import file_options, ship_option
 from flota.terminal.session import Session, with_session
+lazy from flota.cli.stack.choice import choose
+lazy from flota.cli.stack.preparation import prepare
 lazy from flota.client.stacks.actions import plan
 lazy from flota.client.stacks.reporting import Options
 lazy from flota.terminal.stacks.planning import show_plan, warn_of_files
-lazy from flota.terminal.stacks.shipping import read_storage, ship_files
+lazy from flota.terminal.stacks.shipping import ship_files
 
 
 @click.command(
@@ -40,8 +42,8 @@ async def diff(
 
     The exit status is 0 without changes, 2 with changes, 1 when the command fails.
     """
-    storage_of = await read_storage(session) if shipping else None
-    stack = load_stack(files, env_files, profiles, name, preview=True, shipping=shipping, storage_of=storage_of)
+    choice = await choose(session, files, env_files, name)
+    stack = await prepare(session, choice, profiles, preview=True, shipping=shipping)
     shown = warn_of_files(stack.warnings)
     if shipping:
         await ship_files(session, stack, preview=True)

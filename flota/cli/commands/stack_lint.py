@@ -6,13 +6,15 @@ import click
 
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.stack.project import file_options, project_of, read_sources
+from flota.cli.stack.project import file_options, project_of
 from flota.terminal.failures import BadFlag, CommandFailed
 from flota.terminal.output.screen import echo
+lazy from flota.cli.stack.choice import Choice, choose_for_preview
 lazy from flota.specs.findings import Finding, Severity
 lazy from flota.specs.messages.diagnostics import diagnostic_of
+lazy from flota.stacks.compose.dotenv import layered
 lazy from flota.stacks.compose.limits import OverLimit, limited
-lazy from flota.stacks.compose.loading import Source, documents_of, project_folder, read_filled, with_env_files
+lazy from flota.stacks.compose.loading import PROJECT_NAME, documents_of, project_folder, read_filled, with_env_files
 lazy from flota.stacks.compose.swarm_values import compares_with_swarm
 lazy from flota.stacks.compose.validation import problems
 lazy from flota.stacks.errors import ComposeError
@@ -49,8 +51,7 @@ def lint(
     for rule in ignored:
         if rule not in known:
             raise BadFlag(f"invalid --ignore {rule!r}: the rules are {', '.join(sorted(known))}")
-    paths, sources = read_sources(files)
-    found = [each for each in _found(paths, sources, env_files, profiles) if each.code not in ignored]
+    found = [each for each in _found(choose_for_preview(files, env_files), profiles) if each.code not in ignored]
     if form is not None:
         print_data(list(map(_data, found)), form)
     else:
@@ -60,16 +61,17 @@ def lint(
         raise click.exceptions.Exit(FOUND)
 
 
-def _found(
-    paths: list[str], sources: list[Source], env_files: tuple[str, ...], profiles: tuple[str, ...]
-) -> list[Finding]:
+def _found(choice: Choice, profiles: tuple[str, ...]) -> list[Finding]:
     """Return all structural errors in the files; otherwise the first other error; otherwise the lint findings."""
+    paths, sources, env_files = choice.paths, choice.sources, choice.env_files
     errors: list[ComposeError] = []
     documents = []
     try:
         environment = with_env_files(os.environ, project_folder(paths[0]), env_files)
     except ComposeError as error:
         raise CommandFailed(diagnostic_of(error)) from None
+    if choice.name:
+        environment = layered(environment, {PROJECT_NAME: choice.name})
     try:
         with limited():
             for source in documents_of(sources):
@@ -84,7 +86,7 @@ def _found(
         errors = [error]
     if not errors:
         try:
-            project = project_of(paths, sources, env_files, profiles)
+            project = project_of(paths, sources, env_files, profiles, choice.name)
             stack = translate(project, project.name or "stack", preview=True)
         except ComposeError as error:
             errors.append(error)

@@ -2,18 +2,15 @@
 
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import click
 
 from flota.cli.arguments.options import all_of
-from flota.specs.messages.command_lines import shell_words
 from flota.specs.syntax.text_files import decoded
-from flota.stacks.default_files import DEFAULT_FILES, OVERRIDE_FILES, SUFFIXES
 from flota.terminal.content import read_limited
 from flota.terminal.failures import BadFlag, CommandFailed
-from flota.terminal.output.screen import echo
 lazy from flota.base.files import path_checks
 lazy from flota.specs.errors import BadValue
 lazy from flota.specs.messages.diagnostics import diagnostic_of
@@ -45,7 +42,7 @@ def file_options[F: Callable[..., Any]](function: F) -> F:
             "files",
             multiple=True,
             metavar="FILE",
-            help=f"Compose file; several are merged, - is standard input (default: {DEFAULT_FILES[0]} here).",
+            help="Compose file; several are merged, - is standard input (default: as Docker Compose).",
         ),
         click.option(
             "--env-file", "env_files", multiple=True, metavar="FILE", help="Variables (default: .env beside FILE)."
@@ -56,13 +53,12 @@ def file_options[F: Callable[..., Any]](function: F) -> F:
     )(function)
 
 
-def read_sources(files: Sequence[str]) -> tuple[list[str], list[Source]]:
-    """Return the paths and the contents of the Compose files. Raises CommandFailed, BadFlag."""
-    paths = list(files) or _usual()
+def read_sources(paths: Sequence[str]) -> list[Source]:
+    """Return the contents of the Compose files. Raises CommandFailed, BadFlag."""
     if paths.count("-") > 1:
         raise BadFlag("standard input (-) can be read only once")
     try:
-        return paths, [Source("-", _standard_input()) if path == "-" else read_source(path) for path in paths]
+        return [Source("-", _standard_input()) if path == "-" else read_source(path) for path in paths]
     except ComposeError as error:
         raise CommandFailed(diagnostic_of(error)) from None
 
@@ -87,24 +83,14 @@ def project_of(
     )
 
 
-def load_project(
-    files: Sequence[str], env_files: Sequence[str] = (), profiles: Sequence[str] = (), with_variables: bool = True
-) -> Project:
-    """Read and merge the files. Raises CommandFailed that names file, line and key."""
-    paths, sources = read_sources(files)
-    try:
-        return project_of(paths, sources, env_files, profiles, with_variables=with_variables)
-    except ComposeError as error:
-        raise CommandFailed(diagnostic_of(error)) from None
-
-
 def load_stack(
-    files: Sequence[str],
+    paths: Sequence[str],
     env_files: Sequence[str],
     profiles: Sequence[str],
     name: str | None,
     *,
-    building: bool = False,
+    sources: Sequence[Source] = (),
+    building: bool | Collection[str] = False,
     preview: bool = False,
     shipping: bool = False,
     taking_over: bool = False,
@@ -112,19 +98,13 @@ def load_stack(
 ) -> Stack:
     """The stack that the files describe, with its builds if images are to be built. Raises CommandFailed.
 
+    `sources` are the files, if they have been read. Without a `name`, the files give it.
     With `shipping`, `storage_of` returns what a stack of that name has in the swarm.
     """
-    if name and name.endswith(SUFFIXES):
-        command = click.get_current_context().command_path
-        raise BadFlag(f"invalid stack name {name!r}: a file needs -c. Use: {command} -c {shell_words(name)} STACK")
+    sources = sources or read_sources(paths)
     try:
-        if name is not None:
-            check_stack_name(name)
-        paths, sources = read_sources(files)
         project = project_of(paths, sources, env_files, profiles, name or "")
         own = name or project.name
-        if not own:
-            raise BadFlag("the stack needs a name: flota stack deploy -c FILE NAME, or name: at the top of the file")
         if shipping:
             # Do not store the Compose source: the dashboard's editor would resolve its relative paths on a node.
             folder = project_folder(paths[0])
@@ -144,18 +124,6 @@ def load_stack(
         raise CommandFailed(diagnostic_of(error)) from None
     except BadValue as error:
         raise BadFlag(error.of("stack name")) from None
-
-
-def _usual() -> list[str]:
-    found = next((name for name in DEFAULT_FILES if path_checks.is_file(name)), None)
-    if found is None:
-        raise BadFlag(f"name a Compose file (-c FILE): there is no {DEFAULT_FILES[0]} in this folder")
-    if os.environ.get("COMPOSE_FILE"):
-        echo(f"Warning: COMPOSE_FILE is ignored: {found} is read; name others with -c", err=True)
-    for other in OVERRIDE_FILES:
-        if path_checks.is_file(other):
-            echo(f"Warning: {other} is ignored, since it is usually for development: -c {found} -c {other}", err=True)
-    return [found]
 
 
 def _standard_input() -> str:

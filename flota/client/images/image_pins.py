@@ -170,6 +170,36 @@ async def pin_held(session: Session, specs: Iterable[ServiceSpec], there: Mappin
     return list(filter(None, warnings))
 
 
+class Absence(NamedTuple):
+    """Why an image was not found."""
+
+    cause: str
+    # False if its registry has failed or denied access, so that the image may exist.
+    is_certain: bool
+
+
+async def absence_of(session: Session, spec: ServiceSpec, *, held_only: bool = False) -> Absence | None:
+    """Return None if a registry or a node has the service's image. With `held_only`, no registry is asked."""
+    image = spec.task.container.image
+    absence = Absence(f"no node has the image {image}", is_certain=True)
+    if not held_only:
+        try:
+            await _look_up(session, image, [spec.annotations.name])
+            return None
+        except _NotPinned as failure:
+            absence = Absence(failure.cause, is_certain=not failure.may_have_moved)
+    try:
+        await _resolve(session, ResolveImageRequest(reference=image, held_only=True))
+    except grpc.aio.AioRpcError:
+        return absence
+    return None
+
+
+def keep_image(spec: ServiceSpec, stored: ServiceSpec) -> None:
+    """Give a service the image that it runs, for all architectures."""
+    _set(spec, _of_service(stored))
+
+
 async def _has_registry_digest(session: Session, image: str) -> bool:
     """Whether an image has a digest, other than the ID of an image that a node has built or loaded."""
     if "@" not in image:

@@ -24,7 +24,7 @@ from flota.client.routing import route_hosts
 from flota.client.stacks import sending
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
-from flota.client.stacks.inventory import inventory, judged, services_of
+from flota.client.stacks.inventory import inventory, judged, services_of, withheld_keys
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.queueing import Call, submit
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
@@ -35,7 +35,7 @@ from flota.stacks.model import Stack
 from flota.stacks.translation.names import IMAGE
 from flota.v1 import stack_pb2 as api
 lazy from flota.client.session import Session
-lazy from flota.stacks.late_keys import PULL_POLICY, services_with, withhold
+lazy from flota.stacks.late_keys import has_pull_policy, withhold
 lazy from flota.stacks.model import StackState
 lazy from flota.stacks.plan import DeployPlan
 lazy from flota.stacks.records import stack_of
@@ -194,10 +194,7 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
     existing = {service.spec.annotations.name: service for service in await services_of(session, stack.name)}
     if existing and stack.applied_keys:
         # The leader does this too, but after the images are pinned, and not if it has release 0.11.0.
-        withheld = {
-            key: text for key, text in (await judged(session, stack)).entries.items() if key in stack.applied_keys
-        }
-        pinned.unapplied = stack.unapplied | withheld
+        pinned.unapplied = stack.unapplied | await withheld_keys(session, stack)
         withhold(pinned, StackState(existing))
     to_resolve, warnings = [], []
     for spec in pinned.services:
@@ -209,7 +206,8 @@ async def _with_digests(session: Session, stack: Stack, options: Options) -> tup
         if name in existing and existing[name].spec.annotations.labels.get(IMAGE) == container.image:
             container.image = existing[name].spec.task.container.image
             warnings.append(f"service {name}: a plan builds nothing, so it does not show whether the image changes")
-    never_pulled = services_with(pinned, PULL_POLICY)
+    names = (spec.annotations.name for spec in to_resolve)
+    never_pulled = {name for name in names if has_pull_policy(pinned, name, "never")}
     warnings += await pin_held(session, [one for one in to_resolve if one.annotations.name in never_pulled], existing)
     to_resolve = [one for one in to_resolve if one.annotations.name not in never_pulled]
     more, unresolved = await pin_all(

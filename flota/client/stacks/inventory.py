@@ -74,6 +74,11 @@ async def judged(session: Session, stack: Stack) -> Verdict:
     return judge(stack, existing, LastRevisions.before(stack, existing, past))
 
 
+async def withheld_keys(session: Session, stack: Stack) -> dict[str, str]:
+    """Return the entries of `stack.applied_keys` without which its services go on running (late_keys.py)."""
+    return {key: text for key, text in (await judged(session, stack)).entries.items() if key in stack.applied_keys}
+
+
 async def tasks_of(session: Session, service_ids: list[str]) -> list[Task]:
     if not service_ids:
         return []

@@ -2,9 +2,11 @@
 
 import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from flota.client.images.building import Options, build
 from flota.client.stacks.building import check_architecture, dockerfile_of, run_builds, text_of, use_images
+from flota.client.stacks.git_contexts import with_checkouts
 from flota.client.stacks.inventory import services_of
 from flota.specs.images.image_references import ImageReference
 from flota.specs.images.platforms import architecture_in, is_mixed, normal_architecture
@@ -27,6 +29,12 @@ async def build_stack(session: Session, stack: Stack, *, quiet: bool = False) ->
     The connected node builds for its own architecture.
     """
     swarm = await _swarm(session, stack.name)
+    with TemporaryDirectory(prefix="flota-contexts-") as scratch:
+        stack.builds = with_checkouts(stack.builds, Path(scratch))
+        await _build_stack(session, stack, swarm, quiet)
+
+
+async def _build_stack(session: Session, stack: Stack, swarm: Swarm, quiet: bool) -> None:
     platforms: dict[str, Platform] = {}
 
     async def run(one: Build, options: Options) -> str:

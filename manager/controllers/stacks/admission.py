@@ -41,6 +41,7 @@ from flota.rpc.errors import (
     PermissionDenied,
     Unavailable,
 )
+from flota.specs.features import STACK_ORIGIN, supports
 from flota.specs.findings import Finding
 from flota.specs.stacks.stack_releases import yields_to_commit
 from flota.stacks.changes import add_findings, deploy_changes, mark_secrets, removal_changes, service_names
@@ -59,6 +60,7 @@ from flota.v1.stack_pb2 import (
     StackBatch,
     StackChange,
     StackEvent,
+    StackOrigin,
     StackRun,
 )
 
@@ -67,6 +69,7 @@ _BATCH_BYTES = 1 << 20
 _MAX_TEXT = 1000
 # Changes the status of the followed stack with the given name.
 type _Note = Callable[[Transaction, str], None]
+_MAX_PATH = 4096
 
 
 @dataclass
@@ -94,6 +97,7 @@ class Submission:
     # None unless the request comes from files.
     _explicit_restarts: Mapping[str, bool] = field(default_factory=dict, init=False)
     _external_secrets: Sequence[str] | None = field(default=None, init=False)
+    _origin: StackOrigin | None = field(default=None, init=False)
     # The volumes of the stack's history, and those of this request.
     _past_mounts: stack_volumes.Mounts = field(default_factory=dict, init=False)
     _new_mounts: stack_volumes.Mounts = field(default_factory=dict, init=False)
@@ -128,6 +132,8 @@ class Submission:
             names = (spec.annotations.name for spec in planned.stack.services)
             self._explicit_restarts = {name: name in planned.stack.explicit_restarts for name in names}
             self._external_secrets = sorted(name for kind, name in planned.stack.external if kind == "secret")
+        if (origin := planned.stack.origin) is not None:
+            self._origin = StackOrigin(folder=origin.folder[:_MAX_PATH], reads_overrides=origin.reads_overrides)
         self._new_mounts = await asyncio.to_thread(stack_volumes.mounted_by, self.name, planned.stack.services)
         run.release.state = Release.STATE_DEPLOYING
         # Rolling back a failed rollback would return to the rejected version.
@@ -348,6 +354,10 @@ class Submission:
         stack.explicit_restarts[:] = sorted(name for name, is_explicit in explicit.items() if is_explicit)
         if self._external_secrets is not None:
             stack.mounts.external_secrets[:] = self._external_secrets
+        if self.call == "RemoveStack":
+            stack.ClearField("origin")
+        elif self._origin is not None and supports(tx.cluster, STACK_ORIGIN):
+            stack.origin.CopyFrom(self._origin)
         stack_volumes.record(tx, stack, self._past_mounts, self._new_mounts)
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)

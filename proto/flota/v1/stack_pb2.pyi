@@ -232,6 +232,7 @@ class StackSpec(_message.Message):
     APPLIED_KEYS_FIELD_NUMBER: _builtins.int
     LISTS_KEYS_FIELD_NUMBER: _builtins.int
     RESTARTS_WITH_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     lists_unapplied: _builtins.bool
     """Set by clients from 0.11.0 on. Older ones report `unapplied` only among the warnings."""
     lists_keys: _builtins.bool
@@ -294,6 +295,10 @@ class StackSpec(_message.Message):
     def restarts_with(self) -> _containers.MessageMap[_builtins.str, Global___StackSpec.Services]:
         """By service: the dependencies whose update replaces its tasks too."""
 
+    @_builtins.property
+    def origin(self) -> Global___StackOrigin:
+        """Set by the command line from 0.12.0 on. Other deploys leave Stack.origin as it is."""
+
     def __init__(
         self,
         *,
@@ -315,14 +320,41 @@ class StackSpec(_message.Message):
         applied_keys: _abc.Iterable[_builtins.str] | None = ...,
         lists_keys: _builtins.bool = ...,
         restarts_with: _abc.Mapping[_builtins.str, Global___StackSpec.Services] | None = ...,
+        origin: Global___StackOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "origin", b"origin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "applied_keys", b"applied_keys", "behind_traefik", b"behind_traefik", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_keys", b"lists_keys", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "restarts_with", b"restarts_with", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "applied_keys", b"applied_keys", "behind_traefik", b"behind_traefik", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_keys", b"lists_keys", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "origin", b"origin", "restarts_with", b"restarts_with", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StackSpec: _TypeAlias = StackSpec  # noqa: Y015
+
+@_typing.final
+class StackOrigin(_message.Message):
+    """StackOrigin is how a deploy from a folder has chosen its files. A deploy that names no files repeats the choice."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOLDER_FIELD_NUMBER: _builtins.int
+    READS_OVERRIDES_FIELD_NUMBER: _builtins.int
+    folder: _builtins.str
+    """The project's folder, on the machine of the client."""
+    reads_overrides: _builtins.bool
+    """The files are those that Docker Compose reads: with the override file, or those of COMPOSE_FILE."""
+    def __init__(
+        self,
+        *,
+        folder: _builtins.str = ...,
+        reads_overrides: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["folder", b"folder", "reads_overrides", b"reads_overrides"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StackOrigin: _TypeAlias = StackOrigin  # noqa: Y015
 
 @_typing.final
 class StackSource(_message.Message):
@@ -407,6 +439,7 @@ class Stack(_message.Message):
     SHOWN_NOTES_FIELD_NUMBER: _builtins.int
     EXPLICIT_RESTARTS_FIELD_NUMBER: _builtins.int
     MOUNTS_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     run_id: _builtins.str
@@ -429,6 +462,10 @@ class Stack(_message.Message):
 
     @_builtins.property
     def mounts(self) -> Global___Stack.Mounts: ...
+    @_builtins.property
+    def origin(self) -> Global___StackOrigin:
+        """Of the newest deploy from a folder. Stored from feature level 14 on."""
+
     def __init__(
         self,
         *,
@@ -441,10 +478,11 @@ class Stack(_message.Message):
         shown_notes: _abc.Iterable[_builtins.bytes] | None = ...,
         explicit_restarts: _abc.Iterable[_builtins.str] | None = ...,
         mounts: Global___Stack.Mounts | None = ...,
+        origin: Global___StackOrigin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "mounts", b"mounts", "release", b"release"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "mounts", b"mounts", "origin", b"origin", "release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["explicit_restarts", b"explicit_restarts", "had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "mounts", b"mounts", "name", b"name", "release", b"release", "run_id", b"run_id", "shown_notes", b"shown_notes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explicit_restarts", b"explicit_restarts", "had_committed_env_file", b"had_committed_env_file", "id", b"id", "meta", b"meta", "mounts", b"mounts", "name", b"name", "origin", b"origin", "release", b"release", "run_id", b"run_id", "shown_notes", b"shown_notes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1974,10 +2012,14 @@ class GetStackResponse(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     REVISIONS_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    STORES_ORIGIN_FIELD_NUMBER: _builtins.int
     locked_by: _builtins.str
     """The holder of the stack's deploy lock, or else the first in its queue. New runs fail unless this is empty."""
     running: _builtins.bool
     """Whether a run is unfinished."""
+    stores_origin: _builtins.bool
+    """Whether the managers would store the origin of a deploy."""
     @_builtins.property
     def revisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredRevision]:
         """The newest first."""
@@ -1986,6 +2028,10 @@ class GetStackResponse(_message.Message):
     def release(self) -> Global___Release:
         """The newest release."""
 
+    @_builtins.property
+    def origin(self) -> Global___StackOrigin:
+        """As in Stack. It has the folder only with GetStackRequest.with_source."""
+
     def __init__(
         self,
         *,
@@ -1993,10 +2039,12 @@ class GetStackResponse(_message.Message):
         running: _builtins.bool = ...,
         revisions: _abc.Iterable[Global___StoredRevision] | None = ...,
         release: Global___Release | None = ...,
+        origin: Global___StackOrigin | None = ...,
+        stores_origin: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["release", b"release"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "release", b"release"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["locked_by", b"locked_by", "release", b"release", "revisions", b"revisions", "running", b"running"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["locked_by", b"locked_by", "origin", b"origin", "release", b"release", "revisions", b"revisions", "running", b"running", "stores_origin", b"stores_origin"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,5 +1,6 @@
 """Reads `build:` of a service into its canonical form: a mapping whose context, if given, is an absolute path."""
 
+import re
 from typing import Any
 
 from flota.specs.syntax.mounts import absolute
@@ -17,6 +18,8 @@ from flota.stacks.compose.canonical.simple_values import (
 from flota.stacks.compose.tree import Map, SourceLocation
 
 SERVICE_CONTEXT = "service:"
+_REPOSITORY = re.compile(r"(?:(?:https?|ssh|git)://|git@|github\.com/)[^?]+")
+_ARCHIVES = (".tar", ".gz", ".tgz", ".bz2", ".xz", ".zst", ".zip")
 
 _BUILD = fields(
     {
@@ -41,6 +44,12 @@ _BUILD = fields(
 def is_remote(context: str) -> bool:
     """Whether a context is remote: a repository, or an archive on a server."""
     return "://" in context or context.startswith(("git@", "github.com/"))
+
+
+def is_repository(context: str) -> bool:
+    """Whether a context is a Git repository, as URL[#REF[:FOLDER]]."""
+    url = context.partition("#")[0]
+    return _REPOSITORY.fullmatch(url) is not None and not url.endswith(_ARCHIVES)
 
 
 def build(folder: str) -> Reader:

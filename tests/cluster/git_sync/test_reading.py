@@ -58,6 +58,7 @@ def read(tmp_path: Path, git_url: str):
         ({"compose.yml": WEB % "env_file: up/etc/os-release", "up": Path("/")}, "leads out of the repository"),
         ({"compose.yml": WEB % "", ".env": Path("/etc/os-release")}, "leads out of the repository"),
         ({"compose.yml": "include: [/etc/hostname]"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "build: 'git://127.0.0.1:1/a.git'"}, "only folders of its own repository"),
         ({"compose.yml": WEB % "build: /etc"}, "leads out of the repository"),
         ({"compose.yml": WEB % "build: .", ".dockerignore": Path("/etc/passwd")}, "leads out of the repository"),
         ({"compose.yml": WEB % "build: {context: ., network: host}"}, "needs the role admin"),

@@ -78,7 +78,6 @@ stack deploy c.yml | a file needs -c | flota stack deploy -c c.yml STACK
 stack deploy c.yml shop | extra argument | flota stack deploy -c c.yml
 stack deploy -f c.yml shop | no such option | -c FILE
 stack deploy -c nope.yml shop | No such file | current directory
-stack deploy -c c.yml | needs a name | -c FILE NAME
 stack config -c x.yml | x.yml:4: x-flotta is ignored | 'x-flota'
 stack ps nope | nothing found | flota stack ls
 node rm w1 | not down | flota node rm --force w1

@@ -416,24 +416,12 @@ def test_deploy_reads_standard_input_or_the_default_compose_file(
     )
     write(tmp_path, "name: own\nservices: {web: {image: web}}", "compose.yaml")
     assert flota("stack", "deploy", "-d").lines == ["Creating network own_default", "Creating service own_web"]
-    write(tmp_path, "services: {web: {command: debug}}", "compose.override.yaml")
-    monkeypatch.setenv("COMPOSE_FILE", "other.yml")
-    assert flota("stack", "deploy", "-d").err == (
-        "Warning: COMPOSE_FILE is ignored: compose.yaml is read; name others with -c\n"
-        "Warning: compose.override.yaml is ignored, since it is usually for development: "
-        "-c compose.yaml -c compose.override.yaml\n"
-    )
 
 
 @pytest.mark.parametrize(
     ("name", "text", "said"),
     [
         ("a b", "services: {a: {image: b}}", "flota: invalid stack name 'a b': letters, digits,"),
-        (
-            "shop",
-            "services: {a: {build: .}}",
-            "flota: {file}:1: services.a.build: its image is built with flota stack deploy --build",
-        ),
         ("shop", "services: {a: {imaeg: b}}", "flota: {file}:1: services.a.imaeg: the key is not known here; did you"),
     ],
 )

@@ -130,4 +130,4 @@ def test_a_service_without_an_image_can_be_previewed(swarm, flota, file):
     flota("stack", "deploy", "-d", "--build", "-c", file, "shop")
     for command in previews:
         done = flota("stack", *command, "-c", file, "shop")
-        assert (done.status, "does not show whether the image changes" in done.err) == (0, True)
+        assert (done.status, "does not show whether the image changes" in done.err) == (0, "--build" in command)

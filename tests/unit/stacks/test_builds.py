@@ -89,7 +89,7 @@ def test_every_build_key_is_translated(tmp_path: Path) -> None:
     [
         ("{context: ., privileged: true}", "build.privileged: builds have no privileged: leave it out"),
         ("{context: ., network: front}", "build.network: 'front' is not allowed; one of default, host, none"),
-        ("https://example.com/a.git", "build.context: only a folder of this machine can be built"),
+        ("https://example.com/a.tar.gz", "build.context: a folder is needed, or a Git repository"),
         ("{dockerfile: a, dockerfile_inline: b}", "cannot both be given"),
         ("{secrets: [nope]}", "secret 'nope' is not defined"),
         ("{additional_contexts: {a: 'service:nope'}}", "there is no service 'nope'"),
@@ -106,7 +106,7 @@ def test_build_is_ignored_with_a_warning_unless_building() -> None:
     stack = translate(project("services: {web: {image: x, build: .}}"), "s")
     assert stack.builds == []
     assert stack.warnings == [
-        "c.yml:1: build (web) is ignored: image: is run as it is; flota stack deploy --build builds it"
+        "c.yml:1: build (web) is ignored: an existing image is run as it is; flota stack deploy --build builds it"
     ]
 
 

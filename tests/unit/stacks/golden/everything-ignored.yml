@@ -72,7 +72,7 @@ x-anything:
   - here
   - $NOT_A_VARIABLE
 # Warning: FILES/everything-ignored.yml:8: blkio_config (one) is not supported: tasks have no weight, but only device_read_bps, device_write_bps, device_read_iops, device_write_iops
-# Warning: FILES/everything-ignored.yml:5: build (one) is ignored: image: is run as it is; flota stack deploy --build builds it
+# Warning: FILES/everything-ignored.yml:5: build (one) is ignored: an existing image is run as it is; flota stack deploy --build builds it
 # Warning: FILES/everything-ignored.yml:10: cgroup_parent (one) is not supported: a task's cgroup is below that of its stack
 # Warning: FILES/everything-ignored.yml:16: cpu_rt_period (one) is not supported: tasks have no such setting
 # Warning: FILES/everything-ignored.yml:17: cpu_rt_runtime (one) is not supported: tasks have no such setting
