@@ -117,7 +117,7 @@ nav:
           - reference/clouds.md
       - Data:
           - reference/volumes.md
-          - reference/image-volumes.md
+          - reference/storage.md
           - reference/volume-copies.md
           - reference/volume-import.md
           - reference/failing-disks.md

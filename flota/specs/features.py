@@ -40,6 +40,7 @@ GO_SLICES = Feature(6, "Go's meaning of the template function slice")
 FIREWALL_DECIDES = Feature(13, "a final list of the ports that bypass firewalls")
 
 RECORDED_OUTPUT = Feature(14, "a program's output in the record of an error")
+IMPLICIT_VOLUMES = Feature(14, "an implicit volume")
 RELEASE_VOLUMES = Feature(14, "volumes for a release command")
 # Transactions that the records of a stack make larger than the limit, and their compression.
 LARGE_STACKS = Feature(14, "a stack of this size")

@@ -24,7 +24,7 @@ from flota.specs.services.service_tasks import is_idle, is_job, task_order
 from flota.specs.services.task_names import splits_of
 from flota.specs.services.task_templates import example_task, expand, slice_ends_in
 from flota.specs.task_states import is_one_off, is_terminal
-from flota.specs.volumes.claims import claims_of, keeps_writes
+from flota.specs.volumes.claims import all_mounts, claims_of, keeps_writes
 from flota.specs.volumes.writers import is_only_writer, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeMove
 from flota.v1.types_pb2 import Mount
@@ -64,7 +64,7 @@ def tie_to_slot(tx: Transaction, service: Service, task: Task, slot: str, now: f
     task.slice_ends = slice_ends_in(service, task.one_off.replica_slot, node.id)
     # The scheduler keeps the slot's resources for its next task. A full node has no room for them twice.
     task.spec.resources.ClearField("reservations")
-    sole = (mount for mount in task.spec.container.mounts if _is_sole_volume(service, mount))
+    sole = (mount for mount in all_mounts(task) if _is_sole_volume(service, mount))
     task.one_off.sole_volumes.extend(expand(mount.source, task, node) for mount in sole)
     _check_node(tx, task, node)
     _check_other_runs(tx, task)

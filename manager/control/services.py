@@ -273,6 +273,12 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
     if request.prefers_previous_login and not without_empty_login(spec.task.container.registry_auth):
         spec = copy.deepcopy(spec)
         spec.task.container.registry_auth = previous_login(tx, op.caller_in(tx), spec.task.container.image, stored)
-    origin = Origin(intent_of(tx, request), request.as_given, request.explicit_monitors, request.deployed_services)
+    origin = Origin(
+        intent_of(tx, request),
+        request.as_given,
+        request.explicit_monitors,
+        request.deployed_services,
+        renews_volumes=request.renew_anon_volumes,
+    )
     admit(Stage.REQUEST, Proposal(tx, op, origin, [Change(stored, Service(spec=spec))]))
     return services.update_service(tx, op, request.service_id, spec, request.version, origin)

@@ -554,6 +554,8 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.spec != new.spec
         or old.measured != new.measured
         or old.saved_volumes != new.saved_volumes
+        or old.implicit_mounts != new.implicit_mounts
+        or old.inherited_volumes.makes_volumes != new.inherited_volumes.makes_volumes
         or old.must_listen != new.must_listen
         or old.declares_ports != new.declares_ports
         or old.awaited_ports != new.awaited_ports

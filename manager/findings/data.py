@@ -14,7 +14,8 @@ from flota.manager.store import ReadTables
 from flota.specs.access.passwords import hidden
 from flota.specs.constraints import placement_selects
 from flota.specs.findings import Finding, Severity
-from flota.specs.messages.diagnostics import setting
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.messages.diagnostics import offer, setting
 from flota.specs.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.specs.nodes.node_names import node_name
 from flota.specs.services.task_templates import expand
@@ -36,10 +37,24 @@ def _about_volumes(text: str, remedy: str, severity: Severity = Severity.WARNING
 
 
 def ended_files(tables: ReadTables, change: Change) -> Iterator[Finding]:
-    """Describe the files in an image's VOLUME that a removal deletes."""
+    """Describe the files in an image's VOLUME that a removal deletes, and the volumes that it leaves."""
     if change.before is not None and change.after is None:
         for path in paths_with_own_files(tables, change.before):
             yield Finding(f"the files in its image's VOLUME {path} are deleted with it")
+        for path, name in sorted(change.before.implicit_volumes.items()):
+            remedy = "to delete them: " + offer(f"flota volume rm {shell_words(name)}")
+            yield Finding(f"its files in {path} stay in volume {name}", remedy=remedy, key="volumes")
+
+
+def restored_files(tables: ReadTables, before: Service, after: Service) -> Iterator[Finding]:
+    """Describe the changed files of an image that the next task gets back."""
+    old, new = before.spec.task.container, after.spec.task.container
+    holder = image_volumes.holder_of(before, tables) if after.implicit_volumes else None
+    if holder is not None and (old.image, old.env, old.secrets) != (new.image, new.env, new.secrets):
+        for path in sorted(set(holder.status.container.seeded_volumes).intersection(after.implicit_volumes)):
+            kept = f"{after.implicit_volumes[path]}.replaced-TIME"
+            text = f"files of the image that its task has changed in {path} may be restored; they are kept in {kept}"
+            yield Finding(text, key="volumes")
 
 
 def ended_protection(
@@ -109,7 +124,7 @@ def _backup_plans(spec: ServiceSpec) -> dict[tuple[str, str], BackupPlan]:
 def unmounted(tables: ReadTables, before: Service, after: ServiceSpec) -> Iterator[Finding]:
     """Describe the storage that tasks have written to, if it is no longer mounted."""
     kept = after.task.container.mounts
-    for mount in claims_of(before).written.mounts:
+    for mount in claims_of(before.spec).written.mounts:
         if any(normpath(other.source) == normpath(mount.source) for other in kept):
             continue
         replacement = next((other for other in kept if normpath(other.target) == normpath(mount.target)), None)
@@ -130,7 +145,7 @@ async def of_tasks(tables: ReadTables, change: Change) -> list[Finding]:
     if before is None or after is None or after.spec.task.placement == before.spec.task.placement:
         return []
     # The task moves as soon as a selected node can take it, so a taken port or an affinity must not hide the loss.
-    has_data = claims_of(after.spec).written.sources or image_volumes.holder_of(after, tables) is not None
+    has_data = claims_of(after).written.sources or image_volumes.holder_of(after, tables) is not None
     if not has_data or not any(placement_selects(after.spec, node) for node in tables.nodes):
         return []
     findings = []

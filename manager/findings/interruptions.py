@@ -21,7 +21,7 @@ def of_update(tables: ReadTables, before: Service, after: Service) -> Iterator[F
     """Yield a finding if the update stops all replicas before it starts one."""
     old, new = before.spec, after.spec
     config = new.rollback if updates.is_rolling_back(after) else new.update
-    if not _has_clients(after) or starts_first(new, config):
+    if not _has_clients(after) or (starts_first(new, config) and not after.implicit_volumes):
         return
     if old.endpoint == new.endpoint and not is_another(old.task, new.task):
         return

@@ -12,9 +12,10 @@ from flota.manager.findings.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.findings.reboots.plan import plan_drain
 from flota.manager.homes.placement import image_volumes
 from flota.manager.homes.preflight.bind_sources import CheckTask
+from flota.manager.operations.admission.image_volumes import paths_with_own_files
 from flota.manager.store import Store
 from flota.specs.constraints import placement_selects
-from flota.specs.findings import Finding, Severity, by_severity
+from flota.specs.findings import Finding, by_severity
 from flota.specs.messages.diagnostics import read_field, setting
 from flota.specs.nodes.node_names import node_name
 from flota.specs.task_states import is_replica, is_wanted
@@ -123,11 +124,11 @@ async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]
     for service in store.services:
         holder = image_volumes.holder_of(service, store)
         is_here = holder is not None and holder.node_id == node.id
-        for path in image_volumes.paths_at_risk(holder, service.spec.task) if is_here else ():
+        for path in paths_with_own_files(store, service) if is_here else ():
             text = f"its files in its image's VOLUME {path} stay on {node_name(node)}"
             lost_after = setting("--lost-after", "x-flota.lost_after")
             remedy = "to start it without them, give it its own " + lost_after + ", or an unnamed volume there"
-            findings += _about(service, [Finding(text, Severity.DATA_LOSS, remedy=remedy)])
+            findings += _about(service, [Finding(text, remedy=remedy)])
     for service, task in tasks:
         if is_wanted(task) and not image_volumes.bindings(task, store):
             # A constraint to a removed node would not help.

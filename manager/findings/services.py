@@ -75,6 +75,7 @@ def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_depl
     yield from settings.of_new_sockets(before, after)
     if before is not None:
         yield from data.unmounted(tx, before, after.spec)
+        yield from data.restored_files(tx, before, after)
         yield from interruptions.of_update(tx, before, after)
         for swap in forecast.other_volumes(after.spec, before, tx):
             yield Finding(swap, remedy="to keep the data, mount the former volume", key="volumes")

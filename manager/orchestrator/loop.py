@@ -214,7 +214,7 @@ class Orchestrator(WatchLoop):
         self._dirty |= dict.fromkeys(id for id, awaited in self._waiting.items() if awaited & names)
 
     def _note_cluster(self, cluster: Cluster, old: Cluster) -> None:
-        before, now = ((one.spec.lost_after, one.spec.volume_on_loss) for one in (old, cluster))
+        before, now = ((one.spec.lost_after, one.spec.volume_on_loss, one.feature_level) for one in (old, cluster))
         if before != now:
             for service in self._store.services:
                 self._enqueue(service.id)
@@ -246,9 +246,7 @@ class Orchestrator(WatchLoop):
         decided = (
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial
         )
-        reported = task_ports.is_news(old, task) or (
-            ending_volumes(old.status.container) != ending_volumes(task.status.container)
-        )
+        reported = task_ports.is_news(old, task) or (_volumes_of(old) != _volumes_of(task))
         if ended or awaited or contested or decided or reported or not is_replica(task):
             self._enqueue(task.service_id)
 
@@ -277,3 +275,9 @@ class Orchestrator(WatchLoop):
             for service in self._store.services:
                 if is_global(service):
                     self._enqueue(service.id)
+
+
+def _volumes_of(task: Task) -> tuple[object, ...]:
+    """Return what the task reports of its image's VOLUMEs."""
+    status = task.status.container
+    return ending_volumes(status), status.kept_volumes, status.held_volumes

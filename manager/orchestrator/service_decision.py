@@ -18,6 +18,7 @@ from flota.manager.orchestrator.model.task_version import updated_in_place
 from flota.manager.orchestrator.modes import global_services, jobs, maintenance, one_offs, replicated, runs
 from flota.manager.orchestrator.readiness import task_ports
 from flota.manager.orchestrator.rollout import dependencies, gate, reruns
+from flota.manager.orchestrator.supervision import implicit_volumes
 from flota.manager.orchestrator.supervision.lost_nodes import returned
 from flota.manager.orchestrator.supervision.slots import drop, new_slot_task
 from flota.manager.store import ReadTables
@@ -56,13 +57,17 @@ def decide(service_id: str, world: World) -> Decision:
         return Decision()
     if cleared := maintenance.clear_slots(service, world):
         return Decision(cleared)
+    if recorded := implicit_volumes.follow(service, list(tasks), world):
+        decision = Decision(recorded, waits=bool(service.waits_for))
+        decision.wake(world.now)
+        return decision
     decision = _decide_replicas(service, of_kinds(tasks, ORCHESTRATED), world)
     one_offs.tidy(service, world, decision)
     return decision
 
 
 def _remove(service_id: str, tasks: Iterable[Task], world: World) -> Decision:
-    """Remove the tasks of a deleted service, with the files in their VOLUMEs."""
+    """Remove the tasks of a deleted service, with the directories of their VOLUMEs. Implicit volumes stay."""
     groups = drop(Service(id=service_id), tasks, TaskState.TASK_STATE_REMOVE, world)
     for changed in (changed for group in groups for changed in group.update if isinstance(changed, Task)):
         changed.ClearField("saved_volumes")

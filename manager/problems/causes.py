@@ -15,7 +15,6 @@ _MISSING_VOLUME = (
     "volume-only-backup-left",
     "volume-backup-unknown",
     "bind-source-missing",
-    "image-volume-awaited",
 )
 # For each code, the problems of the same object that explain it. The first match wins.
 SAME_OBJECT: dict[str, tuple[str, ...]] = {

@@ -19,6 +19,7 @@ from flota.specs.recovery import replacement_of
 from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_templates import expand
+from flota.specs.volumes.claims import all_mounts
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.recovery_pb2 import LostVolume, Recovery
 from flota.v1.types_pb2 import TaskState
@@ -74,7 +75,7 @@ class _Trial:
         slots = service.recovery_hold.slots or range(1, max(replicas_of(service), 1) + 1)
         for slot in slots:
             task, demand = self._task(service, slot)
-            names = (expand(mount.source, task, None) for mount in task.spec.container.mounts)
+            names = (expand(mount.source, task, None) for mount in all_mounts(task))
             if not (units := list(dict.fromkeys(filter(None, map(self.by_volume.get, names))))):
                 # Reserve capacity for a task without volumes only if exactly one node can run it.
                 if len(self._able(_Unit(demands=[demand]))) == 1:

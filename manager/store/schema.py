@@ -21,7 +21,7 @@ from flota.specs.services.task_templates import example_task, expand
 from flota.specs.syntax.traefik import traefik_labels
 from flota.specs.task_states import is_maintenance, is_terminal, task_name
 from flota.specs.versions import OBJECT
-from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.claims import all_mounts, claims_of
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.specs.volumes.volume_moves import is_moving, is_unfinished
 from flota.v1.audit_pb2 import AuditPage
@@ -202,7 +202,7 @@ def leased_volumes(task: Task) -> set[str]:
     """The volumes for which a task needs a lease, from its assignment to its end."""
     if not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
         return set()
-    return {expand(mount.source, task, None) for mount in task.spec.container.mounts if is_leased(mount)}
+    return {expand(mount.source, task, None) for mount in all_mounts(task) if is_leased(mount)}
 
 
 def _leases(task: Task) -> Iterable[str]:
@@ -218,7 +218,7 @@ def _volumes(service: Service) -> Iterable[str]:
 
 
 def _asks_for_copies(service: Service) -> Iterable[str]:
-    return (ANY_COPIED,) if any(map(is_copied, service.spec.task.container.mounts)) else ()
+    return (ANY_COPIED,) if any(map(is_copied, all_mounts(service))) else ()
 
 
 def _has_copies(home: VolumeHome) -> Iterable[str]:

@@ -79,7 +79,7 @@ class Log:
 
 @dataclass(frozen=True)
 class ImageVolumes:
-    """What becomes of the VOLUMEs that are empty in an image. A container's creation fills it (image_volumes.py)."""
+    """What becomes of the VOLUMEs in an image. A container's creation fills it (image_volumes.py)."""
 
     # As `ContainerStatus.kept_volumes`.
     kept: dict[str, str] = field(default_factory=dict)

@@ -24,6 +24,7 @@ from flota.base.files.path_checks import exists
 from flota.base.threads import Threads
 from flota.specs.rules.mounts import fault_of_options
 from flota.specs.task_states import task_name
+from flota.specs.volumes.implicit import labels_for
 from flota.specs.volumes.kept_files import NAMED
 from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.v1.types_pb2 import Mount
@@ -52,8 +53,10 @@ from flota.worker.runtime.security.seccomp_cache import Filters
 from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.runtime.security.users import Account
 from flota.worker.runtime.storage import image_volumes, new_volumes, project_mounts
-from flota.worker.volumes import driver_mounts
+from flota.worker.runtime.storage.kept_files import carry_over
+from flota.worker.volumes import driver_mounts, implicit
 from flota.worker.volumes.filling import copy_up
+from flota.worker.volumes.refresh import Mode, read_listing
 from flota.worker.volumes.store import Volumes
 
 # The maximum number of concurrent creations. It is large enough for each step to be batched (base/threads.py).
@@ -185,6 +188,7 @@ class Maker:
         """The spec's mounts, and an anonymous volume for each one that the image declares."""
         spec, plan = container.task.spec.container, container.image_volumes
         if container.task.service_id and not container.volumes_from:
+            await self._carry_over(container, paths)
             await in_thread(image_volumes.choose, container, paths, self._places(paths))
         result = []
         for number, mount in enumerate(spec.mounts):
@@ -200,11 +204,37 @@ class Maker:
         if plan.merged:
             await in_thread(image_volumes.make_merged, container, paths, result, self._users_of(container))
         taken = {one.target for one in result} | plan.merged
-        for number, path in enumerate(container.image.volumes, len(result)):
+        for number, path in enumerate(dict.fromkeys((*container.image.volumes, *plan.kept)), len(result)):
             if path not in taken:
-                mount = Mount(type=Mount.TYPE_VOLUME, target=path, source=plan.kept.get(path, "").partition(NAMED)[2])
-                result.append(await self._volume(container, mount, paths, number, account))
+                result.append(await self._image_volume(container, path, paths, number, account))
         return result
+
+    async def _carry_over(self, container: Container, paths: ContainerPaths) -> None:
+        """Turn the directories into volumes before the container mounts them, as their former task may do that too."""
+        task = container.task
+        for directories in (task.inherited_volumes.directories, container.image_volumes.kept):
+            for path, directory in list(directories.items()):
+                directories[path] = await carry_over(self.volumes, self._places(paths), task, path, directory)
+
+    async def _image_volume(
+        self, container: Container, path: str, paths: ContainerPaths, number: int, account: Account
+    ) -> HostMount:
+        """Mount a VOLUME. An implicit volume gets its other files when the former task has stopped (kept_files.py)."""
+        task, name = container.task, container.image_volumes.kept.get(path, "").partition(NAMED)[2]
+        mount = Mount(type=Mount.TYPE_VOLUME, target=path, source=name, volume_labels=labels_for(task, path))
+        is_new = bool(name) and await in_thread(self.volumes.get, name) is None
+        mounted = await self._volume(container, mount, paths, number, account)
+        content, version = rootfs_paths.resolve(paths.rootfs, path), (container.image_id, "")
+        if not (name and task.inherited_volumes.makes_volumes) or container.again:
+            return mounted
+        data = self.volumes.mountpoint(name)
+        is_other_image = (await in_thread(read_listing, data)).image_id != container.image_id
+        is_receiving = await in_thread(self._is_replacing_files, container, paths, mount)
+        if is_other_image and not is_receiving and await in_thread(image_volumes.holds_files, content):
+            mode = Mode.NOTE if is_new else Mode.ADD_PROGRAMS
+            async with self.volumes.lock(name):
+                await implicit.refresh(mode, content, data, version, (), self._users_of(container))
+        return mounted
 
     def _places(self, paths: ContainerPaths) -> image_volumes.Places:
         return image_volumes.Places(paths.state.parent, self.volumes.directory)
@@ -247,8 +277,11 @@ class Maker:
         return mount_config.directory(mount, str(part), read_only=not writes)
 
     def _is_replacing_files(self, container: Container, paths: ContainerPaths, mount: Mount) -> bool:
-        former = container.task.inherited_volumes.directories.get(mount_config.target(mount.target), NAMED)
-        return not former.startswith(NAMED) and image_volumes.holds_files(self._places(paths).data(former))
+        left = container.task.inherited_volumes
+        former = left.directories.get(mount_config.target(mount.target))
+        if former is None or former == NAMED + mount.source or left.starts_beside:
+            return False
+        return image_volumes.holds_files(self._places(paths).data(former))
 
     async def _volume(
         self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from flota.base.background import cancel, wait_at_most
-from flota.specs.volumes.image_volumes import mount_at
+from flota.specs.volumes.image_volumes import ending_volumes, mount_at
 from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
@@ -16,6 +16,8 @@ from flota.worker.tasks.status import StatusTracker
 
 # Seconds between checks. A single replica's first write is urgent, because its node may be lost at any time.
 _WHILE_EMPTY, _OTHERWISE = 0.5, 10.0
+# A pause is at least this many times as long as the check before it, which may search many files of the image.
+_PAUSE_FACTOR = 50
 # Seconds that the report of a task's end waits for the last check.
 _LAST_CHECK_TIMEOUT = 2.0
 
@@ -29,19 +31,26 @@ class KeptVolumes:
         self._status = status
 
     async def take_over(self, prepared: PreparedTask | None) -> None:
-        """Fill new named volumes, and claim the directories. No predecessor may run. Raises ContainerError."""
+        """Fill and update the volumes, and report them. No predecessor may run. Raises ContainerError, OSError."""
         if prepared is None or not prepared.kept_volumes or self._status.current.container.kept_volumes:
             return
-        left = self._task().inherited_volumes
+        task = self._task()
+        left = task.inherited_volumes
         for path, directory in prepared.kept_volumes.items():
-            if directory.startswith(NAMED) and directory != left.directories[path]:
-                await self._files.fill_volume(directory, left.directories[path])
+            if not directory.startswith(NAMED):
+                continue
+            former = directory if left.starts_beside else left.directories.get(path, directory)
+            former = await self._files.carry_over(task, path, former)
+            if is_receiving := former != directory:
+                await self._files.fill_volume(directory, former)
+            if left.makes_volumes and (is_receiving or mount_at(path, task.spec.container.mounts) is None):
+                await self._files.update_image_files(task, prepared.image_id, path, directory)
         await self._check(dict(prepared.kept_volumes), prepared.image_id)
 
     @asynccontextmanager
     async def following(self, prepared: PreparedTask | None) -> AsyncIterator[None]:
         """During the block, keep the status current."""
-        has_any = prepared is not None and (prepared.kept_volumes or self._predates_them(prepared))
+        has_any = prepared is not None and (prepared.kept_volumes or self._has_unmounted(prepared))
         following = asyncio.create_task(self._follow(prepared)) if prepared is not None and has_any else None
         try:
             yield
@@ -53,19 +62,40 @@ class KeptVolumes:
         if self._status.current.container.kept_volumes:
             await wait_at_most(_LAST_CHECK_TIMEOUT, self._check_again())
 
-    def _predates_them(self, prepared: PreparedTask) -> bool:
-        has_volumes = bool(prepared.unmounted_volumes or prepared.hidden_volumes)
-        return has_volumes and not prepared.knows_kept_volumes and is_kept(self._task())
+    async def remove_unwritten(self, prepared: PreparedTask | None) -> None:
+        """Delete the implicit volumes that no task has written to, and that none uses. The container is removed."""
+        task, status = self._task(), self._status.current.container
+        held = {*status.held_volumes, *task.inherited_volumes.held}
+        for path, directory in (status.kept_volumes or (prepared or PreparedTask()).kept_volumes).items():
+            if directory.startswith(NAMED) and path not in held and mount_at(path, task.spec.container.mounts) is None:
+                await self._files.remove_if_unwritten(directory)
+
+    def _has_unmounted(self, prepared: PreparedTask) -> bool:
+        return bool(prepared.unmounted_volumes or prepared.hidden_volumes) and is_kept(self._task())
 
     async def _follow(self, prepared: PreparedTask) -> None:
-        if self._predates_them(prepared) and not self._status.current.container.kept_volumes:
-            with suppress(OSError):
+        if not prepared.knows_kept_volumes and not self._status.current.container.kept_volumes:
+            with suppress(OSError, ContainerError):
                 await self._check(await asyncio.to_thread(self._files.kept_volumes, self._task()), prepared.image_id)
-        while (status := self._status.current.container).kept_volumes:
+        loop, pause = asyncio.get_running_loop(), 0.0
+        while (status := self._status.current.container).kept_volumes or ending_volumes(status):
             is_single = self._task().HasField("inherited_volumes") or not prepared.knows_kept_volumes
             is_urgent = is_single and len(status.held_volumes) < len(status.kept_volumes)
-            await asyncio.sleep(_WHILE_EMPTY if is_urgent else _OTHERWISE)
+            await asyncio.sleep(max(pause, _WHILE_EMPTY if is_urgent else _OTHERWISE))
+            began = loop.time()
+            await self._carry_over_others(prepared)
             await self._check_again()
+            pause = min((loop.time() - began) * _PAUSE_FACTOR, _OTHERWISE)
+
+    async def _carry_over_others(self, prepared: PreparedTask) -> None:
+        """Turn the VOLUMEs with files of the image into volumes, if the container was created without such."""
+        task, status = self._task(), self._status.current.container
+        if task.inherited_volumes.makes_volumes and ending_volumes(status):
+            with suppress(OSError, ContainerError):
+                kept = dict(status.kept_volumes)
+                await self._check(
+                    kept | await self._files.carry_over_others(task, prepared.image_id, kept), prepared.image_id
+                )
 
     async def _check_again(self) -> None:
         status = self._status.current.container
@@ -73,11 +103,19 @@ class KeptVolumes:
             await self._check(dict(status.kept_volumes), status.image_id)
 
     async def _check(self, kept: dict[str, str], image_id: str) -> None:
-        mounts = self._task().spec.container.mounts
+        task, status = self._task(), self._status.current.container
+        left, mounts = task.inherited_volumes, task.spec.container.mounts
+        kept = {path: await self._files.carry_over(task, path, directory) for path, directory in kept.items()}
+        # A volume that was written once stays so, also if its files are deleted.
+        inherited = (path for path in left.held if left.directories.get(path) == kept.get(path))
+        written = {path for path in (*status.held_volumes, *inherited) if kept.get(path, "").startswith(NAMED)}
 
-        def held() -> list[str]:
+        def look() -> tuple[list[str], list[str]]:
             # A mounted volume is not searched, as it may be on a server that hangs.
-            return [path for path in sorted(kept) if mount_at(path, mounts) or self._files.holds_files(kept[path])]
+            own = [path for path in sorted(kept) if not mount_at(path, mounts)]
+            empty = [path for path in own if path not in written and not self._files.holds_files(kept[path])]
+            return sorted(kept.keys() - empty), [path for path in own if self._files.has_image_files(kept[path])]
 
         if kept:
-            self._status.observe_volumes(kept, await asyncio.to_thread(held), image_id)
+            held, seeded = await asyncio.to_thread(look)
+            self._status.observe_volumes(kept, held, image_id, seeded)

@@ -39,6 +39,9 @@ _log = structlog.get_logger("tasks")
 
 type Report = Callable[[str, TaskStatus], None]
 
+# A change of these fields of a task must outlast the worker.
+_JOURNALED = ("desired_state", "saved_volumes", "implicit_mounts", "inherited_volumes")
+
 
 class Tasks:
     """The task controllers of a node.
@@ -239,9 +242,7 @@ class Tasks:
             self._journal.assigned(task)
             self._run(controller)
             return
-        is_news = (
-            controller.task.desired_state != task.desired_state or controller.task.saved_volumes != task.saved_volumes
-        )
+        is_news = any(getattr(controller.task, name) != getattr(task, name) for name in _JOURNALED)
         if is_news or is_over(task.status.state):
             self._journal.assigned(task)
         controller.assign(task)

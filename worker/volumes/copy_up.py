@@ -110,7 +110,7 @@ def _copy_tree(content: int) -> None:
                 elif (first := known.get((status.st_dev, status.st_ino))) is not None:
                     os.link(first, path, follow_symlinks=False)
                 else:
-                    _copy(name, here, status, path)
+                    copy_file(name, here, status, path)
                     if status.st_nlink > 1:
                         known[status.st_dev, status.st_ino] = path
     # Set the directories' attributes last, because creating entries changes their times.
@@ -125,7 +125,8 @@ def _copy_tree(content: int) -> None:
                 os.close(target)
 
 
-def _copy(name: str, here: int, status: os.stat_result, path: str) -> None:
+def copy_file(name: str, here: int, status: os.stat_result, path: str) -> None:
+    """Copy a file that is no directory from the directory `here` to the new `path`. Raises OSError."""
     if stat.S_ISREG(status.st_mode):
         with (
             Closing(os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=here)) as source,

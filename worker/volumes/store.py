@@ -383,6 +383,13 @@ class Volumes:
             )
         await self._delete(name)
 
+    async def remove_if(self, name: str, is_wanted: Callable[[Volume], bool]) -> None:
+        """Delete an unused volume if `is_wanted`, which may block. No container can take it meanwhile.
+
+        Raises VolumeNotFound, VolumeInUse, OSError.
+        """
+        await self._delete(name, is_wanted)
+
     async def prune(self, wanted: Callable[[Volume], bool]) -> tuple[list[str], dict[str, str]]:
         """Remove unused volumes for which `wanted` is true. Raises Unavailable, OSError.
 
@@ -421,11 +428,13 @@ class Volumes:
         if name in self.receiving:
             raise BadContainer(f"volume {name} is a copy that is being received")
 
-    async def _delete(self, name: str) -> None:
+    async def _delete(self, name: str, is_wanted: Callable[[Volume], bool] = lambda _: True) -> None:
         await asyncio.to_thread(self._check_unused, name)
         async with self.lock(name):
             await asyncio.to_thread(self._check_unused, name)
             volume = await asyncio.to_thread(self.get, name)
+            if volume is not None and not await asyncio.to_thread(is_wanted, volume):
+                return
             lineage = None
             if volume and is_marked(volume) and not volume.copy_of:
                 lineage = await asyncio.to_thread(self.identities.lineage, volume)

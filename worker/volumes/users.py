@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 
 from flota.rpc.errors import FlotaError
+from flota.specs.volumes.claims import all_mounts
 from flota.v1.dispatcher_pb2 import GetVolumeUsersResponse
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
@@ -45,7 +46,7 @@ async def service_users(
         doubt = str(error) or "no manager answers"
     services: dict[str, set[str]] = {}
     for task in tasks():
-        for mount in task.spec.container.mounts:
+        for mount in all_mounts(task):
             if mount.type == Mount.TYPE_VOLUME and task.service_id:
                 services.setdefault(mount.source, set()).add(task.service_annotations.name)
     return ServiceUsers({name: sorted(users) for name, users in services.items()}, doubt)

@@ -81,5 +81,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     if flags["route_add"]:
         warnings += await route_hosts.host_warnings(session, spec.routes, found.spec.routes, route_hosts.look_up)
     monitors = [name for name in ("update", "rollback") if flags[f"{name}_monitor"]]
-    request = UpdateServiceRequest(spec=spec, explicit_monitors=monitors)
+    request = UpdateServiceRequest(
+        spec=spec, explicit_monitors=monitors, renew_anon_volumes=flags["renew_anon_volumes"]
+    )
     await change(session, found, request, service, options, warnings)

@@ -18,6 +18,7 @@ from flota.terminal.session import Session, with_session
 lazy from flota.admin.packaging.libraries import PROCESSORS
 lazy from flota.admin.packaging.own_files import load_before_deletion
 lazy from flota.admin.upgrade.failovers import warn_of_blocked_failovers
+lazy from flota.admin.upgrade.image_volumes import warn_of_kept_writes
 lazy from flota.admin.upgrade.packages import PackageFile, distribute, own_package, package_folder, read_files
 lazy from flota.admin.upgrade.plan import Snapshot, UpgradePlan, in_order, is_manager, name_of
 lazy from flota.admin.upgrade.protections import print_missing_protections
@@ -116,6 +117,7 @@ async def upgrade(
     if check:
         _print_check(snapshot, target, form)
         await warn_of_blocked_failovers(session)
+        await warn_of_kept_writes(session)
         return
     if target.refusal:
         raise CommandFailed(target.refusal)

@@ -45,7 +45,7 @@ def changed_spec(
     spec = copy.deepcopy(old)
     _change_count(spec, flags)
     _change(spec, flags, network_ids, warn)
-    if flags.get("force"):
+    if flags.get("force") or flags.get("renew_anon_volumes"):
         spec.task.force_update += 1
     return spec
 

@@ -97,6 +97,9 @@ def update_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """All flags of `service update`."""
     image, arguments, *others = _options("service update")
     force = click.option("--force", is_flag=True, help="Replace all tasks even if nothing changed.")
+    renew = click.option(
+        "--renew-anon-volumes", is_flag=True, help="Start on new, empty implicit volumes. The former ones stay."
+    )
     rollback = click.option("--rollback", is_flag=True, help="Roll back to the previous spec.")
     dry_run = click.option("--dry-run", is_flag=True, help="Check and show the changes without making them.")
-    return all_of(image, arguments, force, rollback, dry_run, *others)(function)
+    return all_of(image, arguments, force, renew, rollback, dry_run, *others)(function)

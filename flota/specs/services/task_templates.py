@@ -9,6 +9,7 @@ from hashlib import sha256
 from typing import Any
 
 from flota.specs.task_states import is_maintenance, kind_of_slot, task_name, template_slot
+from flota.specs.volumes.implicit import implicit_mounts
 from flota.templates import Budget, OverBudget, Row, Strings, Template, TemplateError
 from flota.v1.objects_pb2 import Config, Node, Secret, Service, Task, TemplateLimits
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
@@ -158,6 +159,7 @@ def example_task(service: Service, slot: int = 0, node_id: str = "", spec: Servi
         node_id=node_id,
         slice_ends=slice_ends_in(service, slot, node_id),
         template_limits=template_limits(service),
+        implicit_mounts=implicit_mounts(service, spec),
     )
 
 

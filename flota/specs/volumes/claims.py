@@ -5,10 +5,11 @@ that describes the node are none. writers.py says how many tasks write to a clai
 lost. The leader adds its home (manager/homes/placement/homes.py).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from flota.specs.volumes.implicit import implicit_mounts
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import Mount
@@ -127,9 +128,18 @@ def claims_of(claimant: Claimant) -> Claims:
     A spec has only those that the user has declared. A rule that places or protects data passes the service or the
     task, so that it also covers storage which is recorded outside the spec.
     """
-    spec = claimant.spec if isinstance(claimant, Service | Task) else claimant
-    mounts = (spec.task if isinstance(spec, ServiceSpec) else spec).container.mounts
-    return claims_in(mounts) if mounts else _NO_CLAIMS
+    return claims_in(mounts) if (mounts := all_mounts(claimant)) else _NO_CLAIMS
+
+
+def all_mounts(claimant: Claimant) -> Sequence[Mount]:
+    """Return the mounts of the spec, and those of a service's or task's implicit volumes."""
+    if isinstance(claimant, Task):
+        declared = claimant.spec.container.mounts
+        return [*declared, *claimant.implicit_mounts] if claimant.implicit_mounts else declared
+    if isinstance(claimant, Service):
+        declared = claimant.spec.task.container.mounts
+        return [*declared, *implicit_mounts(claimant)] if claimant.implicit_volumes else declared
+    return (claimant.task if isinstance(claimant, ServiceSpec) else claimant).container.mounts
 
 
 def claims_in(mounts: Iterable[Mount]) -> Claims:

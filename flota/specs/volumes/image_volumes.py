@@ -1,9 +1,10 @@
 """Relates the VOLUMEs of an image to the mounts of a service. Pure.
 
-A task keeps a VOLUME that is empty in its image in a directory that the next task can take over. The directory's name
-is "TASK-ID/volumes/NUMBER", or "volume:NAME" once a named volume has received the files.
+A task reports the directory of each VOLUME that the next one takes over. Its name is "volume:NAME" for an implicit
+volume (implicit.py), or for a named one that has received the files. It is "TASK-ID/volumes/NUMBER" for one of several
+replicas, and under release 0.11.0.
 
-See docs/reference/image-volumes.md.
+See docs/reference/storage.md.
 """
 
 from collections.abc import Iterable
@@ -15,6 +16,8 @@ from flota.v1.types_pb2 import ContainerStatus, Mount
 
 # Programs can do without what is there. /var/run is a link to /run.
 _TRANSIENT = ("/tmp/", "/run/", "/var/run/", "/var/cache/", "/var/log/")
+# WordPress, Matomo and Joomla unpack their code there only while it is empty.
+WEB_ROOT = "/var/www/html"
 
 
 def is_transient(path: str) -> bool:

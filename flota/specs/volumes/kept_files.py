@@ -8,7 +8,7 @@ NAMED = "volume:"
 
 
 def only_files(task: Task) -> dict[str, str]:
-    """Return the directory of each VOLUME whose files the service needs, and that are deleted with its tasks."""
+    """Return the directory of each VOLUME whose files the service needs, and that no volume of its spec has."""
     if not is_wanted(task) or not task.HasField("inherited_volumes"):
         return {}
     # A task that has not started reports nothing yet.
@@ -16,4 +16,5 @@ def only_files(task: Task) -> dict[str, str]:
     directories, held = (
         (status.kept_volumes, status.held_volumes) if status.kept_volumes else (left.directories, left.held)
     )
-    return {path: directories[path] for path in held if not directories.get(path, NAMED).startswith(NAMED)}
+    own = {mount.source for mount in task.spec.container.mounts}
+    return {path: one for path, one in directories.items() if path in held and one.removeprefix(NAMED) not in own}

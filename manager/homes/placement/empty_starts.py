@@ -23,6 +23,7 @@ from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.quorums import has_members
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.task_states import is_one_off
+from flota.specs.volumes.claims import all_mounts
 from flota.v1.objects_pb2 import Node, Service, Task
 
 # The choice is made for each waiting task, so its cost is bounded: the number of tasks that are planned together, and
@@ -193,7 +194,7 @@ def _only_reads(task: Task) -> bool:
 
 
 def _unplaced(service: Service, tables: ReadTables) -> list[Task]:
-    tasks = tables.tasks.by("service", service.id) if service.spec.task.container.mounts else ()
+    tasks = tables.tasks.by("service", service.id) if all_mounts(service) else ()
     return [task for task in tasks if not task.node_id and runs_or_will_run(task) and not is_one_off(task)]
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from flota.manager.eligibility.demand import Binding
 from flota.manager.store import ReadTables
+from flota.specs import features
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import has_passed_trial, is_desired_to_run, is_started_and_wanted, was_assigned
 from flota.specs.rollout.updates import is_rolling_back
@@ -17,6 +18,7 @@ from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_replica, is_terminal
 from flota.specs.volumes.image_volumes import ending_volumes, is_disposable, mount_at
+from flota.specs.volumes.implicit import are_caches
 from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import InheritedVolumes, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
@@ -43,7 +45,9 @@ def _last_started(service: Service, tables: ReadTables) -> Task | None:
     started = (
         task
         for task in _replicas(service, tables)
-        if (task.status.container.container_id or task.status.container.kept_volumes) and has_passed_trial(task)
+        if (task.status.container.container_id or task.status.container.kept_volumes)
+        and has_passed_trial(task)
+        and task.inherited_volumes.renewals == service.volume_renewals
     )
     return max(started, key=lambda task: (is_started_and_wanted(task), slot_order(task)), default=None)
 
@@ -52,9 +56,28 @@ def paths_at_risk(holder: Task | None, spec: TaskSpec) -> list[str]:
     """The VOLUMEs with files that a task of `spec` needs from the holder, as no mount keeps them."""
     if holder is None:
         return []
-    held = (path for path in holder.status.container.held_volumes if path not in holder.saved_volumes)
+    held = (path for path in holder.status.container.held_volumes if not _is_saved(path, holder))
     unmounted = (path for path in held if not _is_mounted(path, holder))
     return sorted(path for path in unmounted if not is_disposable(path, spec.container.mounts))
+
+
+def _is_saved(path: str, task: Task) -> bool:
+    return path in task.saved_volumes and not task.status.container.kept_volumes.get(path, "").startswith(NAMED)
+
+
+def written_volumes(service: Service, tables: ReadTables) -> dict[str, str]:
+    """Return by path the written volumes that the next task needs, and that its spec does not mount there."""
+    if (holder := holder_of(service, tables)) is None:
+        return {}
+    left, found = inheritance(service, service.spec.task, tables), {}
+    for path in left.held:
+        directory, mount = left.directories[path], mount_at(path, service.spec.task.container.mounts)
+        # A volume stays in the record until a newly mounted one has received its files.
+        if directory.startswith(NAMED) and (
+            mount is None or not (_is_mounted(path, holder) or NAMED + mount.source == directory)
+        ):
+            found[path] = directory.removeprefix(NAMED)
+    return found
 
 
 def unshared_paths(service: Service, tables: ReadTables) -> list[str]:
@@ -74,20 +97,26 @@ def may_start_empty(service: Service) -> bool:
 
 def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> InheritedVolumes:
     """Return the directories that a new task of `spec` takes over."""
-    holder = holder_of(service, tables)
-    if holder is None or not (status := holder.status.container).kept_volumes:
-        return InheritedVolumes()
-    is_update = is_another(holder.spec, spec) and not (service.went_back or is_rolling_back(service))
-    left = InheritedVolumes(
-        image_id=status.image_id if is_update else "", may_start_empty=may_start_empty(service), node_id=holder.node_id
+    makes_volumes = features.supports(next(iter(tables.clusters), None), features.IMPLICIT_VOLUMES)
+    holder, left = (
+        holder_of(service, tables),
+        InheritedVolumes(makes_volumes=makes_volumes, renewals=service.volume_renewals),
     )
+    if holder is None or not (status := holder.status.container).kept_volumes:
+        return left
+    is_update = is_another(holder.spec, spec) and not (service.went_back or is_rolling_back(service))
+    left.image_id, left.node_id = status.image_id if is_update else "", holder.node_id
+    left.may_start_empty = may_start_empty(service) or (bool(service.implicit_volumes) and are_caches(service.spec))
     for path, directory in status.kept_volumes.items():
         # A rollback goes on using the named volume that has received the files. An update may unmount it.
         is_unmounted = is_update and _is_mounted(path, holder) and mount_at(path, spec.container.mounts) is None
-        if not is_unmounted and not is_disposable(path, spec.container.mounts) and path not in holder.saved_volumes:
+        if not is_unmounted and not is_disposable(path, spec.container.mounts) and not _is_saved(path, holder):
             left.directories[path] = directory
     left.held[:] = sorted(set(status.held_volumes) & set(left.directories))
-    is_own = any(not directory.startswith(NAMED) for directory in left.directories.values())
+    is_own = any(
+        not one.startswith(NAMED) or (makes_volumes and not _is_mounted(path, holder))
+        for path, one in left.directories.items()
+    )
     if not is_own or (not left.held and holder.status.state == TaskState.TASK_STATE_FAILED):
         left.ClearField("node_id")
     return left
@@ -132,7 +161,7 @@ def _awaits_permission(task: Task) -> bool:
 
 
 def bindings(task: Task, tables: ReadTables) -> list[Binding]:
-    """Tie the task to the node of the VOLUMEs that hold files."""
+    """Tie the task to the node of the VOLUMEs that hold files, until they are recorded as implicit volumes."""
     service = tables.services.get(task.service_id)
     if service is None or not is_replica(task) or (may_start_empty(service) and not _awaits_permission(task)):
         return []
@@ -140,6 +169,7 @@ def bindings(task: Task, tables: ReadTables) -> list[Binding]:
         return []
     # After a rollback, the task uses a named volume that its spec does not mount.
     paths = {*paths_at_risk(holder, task.spec), *(one for one in task.inherited_volumes.held if _is_lent(one, task))}
+    paths -= set(service.implicit_volumes)
     node = tables.nodes.get(holder.node_id)
     hostname = node_name(node) if node is not None else holder.node_id
     return [Binding(path, (holder.node_id,), (hostname,), is_image_volume=True) for path in sorted(paths)]

@@ -14,7 +14,7 @@ from flota.specs.rollout.slots import name_of
 from flota.specs.services.service_tasks import place_of
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_maintenance, is_replica, is_terminal, template_slot
-from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.claims import all_mounts, claims_of
 from flota.v1.objects_pb2 import Node, Task, VolumeHome
 
 
@@ -76,7 +76,7 @@ def writers(run: Task, tables: ReadTables) -> list[Task]:
 
 def why_waits(task: Task, tables: ReadTables) -> str:
     """Return why the task gets no node yet because of maintenance, or an empty string."""
-    if not task.spec.container.mounts:
+    if not all_mounts(task):
         return ""
     if is_maintenance(task):
         others = writers(task, tables)

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from flota.manager.store import ReadTables
 from flota.specs.services.task_templates import example_task, expand
+from flota.specs.volumes.claims import all_mounts
 from flota.specs.volumes.writers import is_global, written_alone
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
@@ -46,7 +47,7 @@ def is_written_alone(name: str, service: Service) -> bool:
 def mounts_of(name: str, service: Service) -> list[Mount]:
     """Return the service's mounts of the volume, in any slot."""
     spec = service.spec
-    return [mount for mount in spec.task.container.mounts if any(_mounted_by([mount], service, spec, {name}, None))]
+    return [mount for mount in all_mounts(service) if any(_mounted_by([mount], service, spec, {name}, None))]
 
 
 def writers_of_copies(names: Iterable[str], node_id: str, tables: ReadTables) -> dict[str, list[str]]:
@@ -61,6 +62,7 @@ def writers_of_copies(names: Iterable[str], node_id: str, tables: ReadTables) ->
 
 
 def _named_by(service: Service, names: Collection[str], node: Node | None) -> Iterator[str]:
+    yield from (name for name in service.implicit_volumes.values() if name in names)
     specs = [service.spec, *([service.previous_spec] if service.update_status.state in _MAY_ROLL_BACK else [])]
     for spec in specs:
         yield from _mounted_by(spec.task.container.mounts, service, spec, names, node)

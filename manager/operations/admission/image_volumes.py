@@ -4,6 +4,7 @@ from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.updates.gate_status import is_new_version
 from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import FailedPrecondition
+from flota.specs import features
 from flota.specs.findings import Finding
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import Wording, flag, mention, offer
@@ -12,6 +13,7 @@ from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.claims import keeps_writes
 from flota.specs.volumes.image_volumes import (
+    WEB_ROOT,
     is_disposable,
     may_receive,
     mount_at,
@@ -19,8 +21,8 @@ from flota.specs.volumes.image_volumes import (
     remedies,
     target_of,
 )
+from flota.specs.volumes.implicit import are_caches
 from flota.specs.volumes.kept_files import NAMED
-from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -50,8 +52,14 @@ def _has_several_replicas(spec: ServiceSpec) -> bool:
 def check_may_scale(tables: ReadTables, stored: Service, spec: ServiceSpec) -> None:
     """Raise FilesAtRisk if `spec` adds a replica to a service that has files in a VOLUME."""
     if _has_several_replicas(spec):
-        for path in image_volumes.paths_at_risk(image_volumes.holder_of(stored, tables), spec.task):
-            raise _refusal(spec, path, _SECOND_REPLICA)
+        holder = image_volumes.holder_of(stored, tables)
+        for path in image_volumes.paths_at_risk(holder, spec.task):
+            if holder is not None and not _is_cache(spec, holder, path):
+                raise _refusal(spec, path, _SECOND_REPLICA)
+
+
+def _is_cache(spec: ServiceSpec, holder: Task, path: str) -> bool:
+    return are_caches(spec) and holder.status.container.kept_volumes.get(path, "").startswith(NAMED)
 
 
 def keep_one_replica(tables: ReadTables, stored: Service, target: ServiceSpec) -> list[Finding]:
@@ -93,20 +101,64 @@ def _gains_storage(old: ServiceSpec, new: ServiceSpec, path: str) -> bool:
 
 def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder: Task, path: str) -> str:
     if _has_several_replicas(new):
-        return _SECOND_REPLICA
+        return "" if _is_cache(new, holder, path) else _SECOND_REPLICA
     if not is_another(old.task, new.task) or not is_another(holder.spec, new.task):
         return ""
     if (mount := mount_at(path, new.task.container.mounts)) is not None:
         return "" if _receives(tx, mount, holder, path) else f"the mount of {mount.source or path} would hide"
     if is_job(Service(spec=new)):
         return "a job does not take over"
-    if all(_is_other_image(task.container.image, new.task.container.image) for task in (old.task, holder.spec)):
-        return "a new image does not take over"
+    is_new_image = all(
+        _is_other_image(task.container.image, new.task.container.image) for task in (old.task, holder.spec)
+    )
+    if is_new_image and _has_unpacked_code(holder, path):
+        return "a new image would not replace, so that the old code would go on running"
+    if is_new_image and not _has_implicit_volumes(tx, holder):
+        return "a new image takes over only once all managers and its node are upgraded"
     if _gains_storage(old, new, path):
         return f"a mount above it does not receive; its target must be exactly {path}"
-    if new.canary.steps and is_new_version(old, new):
-        return "a canary would lack; update it without a canary"
-    return "a start-first update cannot take over" if starts_first(new, new.update) else ""
+    has_canary = new.canary.steps and is_new_version(old, new)
+    return "a canary would lack; update it without a canary" if has_canary else ""
+
+
+def _has_implicit_volumes(tx: Transaction, holder: Task) -> bool:
+    node = tx.nodes.get(holder.node_id)
+    return all(features.supports(one, features.IMPLICIT_VOLUMES) for one in (tx.cluster, node or tx.cluster))
+
+
+def _has_unpacked_code(holder: Task, path: str) -> bool:
+    return path == WEB_ROOT and path not in holder.status.container.seeded_volumes
+
+
+def keep_digest(tables: ReadTables, stored: Service, spec: ServiceSpec) -> list[Finding]:
+    """Give a deploy's spec the running digest if its tag has moved, and that would be refused. Return a warning."""
+    holder, old, new = image_volumes.holder_of(stored, tables), stored.spec.task.container, spec.task.container
+    is_moved = (
+        "@" in old.image
+        and _is_other_image(old.image, new.image)
+        and old.image.partition("@")[0] == new.image.partition("@")[0]
+    )
+    if holder is None or not is_moved or mount_at(WEB_ROOT, new.mounts) or not _has_unpacked_code(holder, WEB_ROOT):
+        return []
+    if WEB_ROOT not in image_volumes.paths_at_risk(holder, spec.task):
+        return []
+    new.image = old.image
+    text = f"its tag has moved, but it keeps its image, as the new one would not replace the files in {WEB_ROOT}"
+    return [Finding(text, remedy=remedies(WEB_ROOT), service=spec.annotations.name, key="image")]
+
+
+def check_may_renew(tx: Transaction, stored: Service, spec: ServiceSpec) -> None:
+    """Raise FailedPrecondition unless the update can start on new implicit volumes, and keep the former ones."""
+    name, renew = stored.spec.annotations.name, flag("--renew-anon-volumes")
+    if not features.supports(tx.cluster, features.IMPLICIT_VOLUMES):
+        raise FailedPrecondition(features.refusal(tx.cluster, features.IMPLICIT_VOLUMES))
+    if not is_another(stored.spec.task, spec.task):
+        raise FailedPrecondition(renew + f" needs an update that replaces the tasks of service {name}")
+    for path in paths_with_own_files(tx, stored):
+        raise FailedPrecondition(
+            renew + f" would delete the files of service {name} in {path}, which are not in a volume yet: "
+            "upgrade its node, and restart the service"
+        )
 
 
 def _is_other_image(old: str, new: str) -> bool:
@@ -129,7 +181,7 @@ def _receives(tx: Transaction, mount: Mount, holder: Task, path: str) -> bool:
 
 
 def paths_with_own_files(tables: ReadTables, service: Service) -> list[str]:
-    """Return the VOLUMEs whose files the service's removal deletes."""
+    """Return the VOLUMEs whose files the service's removal deletes, as they are not in a volume yet."""
     holder = image_volumes.holder_of(service, tables)
     directories = (holder or Task()).status.container.kept_volumes
     paths = image_volumes.paths_at_risk(holder, service.spec.task)

@@ -107,8 +107,8 @@ async def _newly_lost(renamings: list[_Renaming], tables: Transaction) -> list[_
     ]
 
 
-def _data_volumes(service: Service) -> list[Claim]:
-    claims = claims_of(service.spec).written.reusable
+def _data_volumes(service: Service | ServiceSpec) -> list[Claim]:
+    claims = claims_of(service).written.reusable
     return [one for one in claims if one.is_volume and one.mount.volume_on_loss != OnLoss.ON_LOSS_EMPTY]
 
 
@@ -124,7 +124,9 @@ def _left_by(
 ) -> Iterator[LeftVolume]:
     """Yield the service's volumes that the tasks of `spec` leave, except those whose sources are `taken_over`."""
     sources, is_relabelled = claims_of(spec).sources, spec.annotations != service.spec.annotations
-    for claim in _data_volumes(service):
+    # A service keeps its implicit volumes, unless it is renamed.
+    is_renamed = spec.annotations.name != service.spec.annotations.name
+    for claim in _data_volumes(service if is_renamed else service.spec):
         keeps_name = not (is_relabelled and "{{" in claim.source and ".Service." in claim.source)
         if keeps_name and (claim.source in sources or claim.source in taken_over):
             continue

@@ -62,6 +62,8 @@ class Origin:
     has_passed: bool = False
     # The running commit of a followed stack overwrites changes by hand.
     undoes_drift: bool = False
+    # As UpdateServiceRequest.renew_anon_volumes.
+    renews_volumes: bool = False
 
     @property
     def is_stack(self) -> bool:

@@ -10,6 +10,7 @@ from flota.manager.operations.admission.image_volumes import (
     FilesAtRisk,
     check_files_kept,
     check_may_prune,
+    check_may_renew,
     check_may_scale,
 )
 from flota.manager.operations.admission.left_volumes import check_deploy
@@ -142,7 +143,9 @@ def volume_options(proposal: Proposal, before: Service | None, after: Service) -
 
 @each_written
 def kept_files(proposal: Proposal, before: Service | None, after: Service) -> None:
-    if before is not None:
+    if before is not None and proposal.origin.renews_volumes:
+        check_may_renew(proposal.tx, before, after.spec)
+    elif before is not None:
         check_files_kept(proposal.tx, before, after.spec)
 
 

@@ -187,6 +187,9 @@ def _with_spec(tx: Transaction, op: Operation, stored: Service, spec: ServiceSpe
         admit_service(tx, op, origin, stored, changed)
         if is_another(stored.spec.task, changed.spec.task):
             changed.went_back = origin.intent in Intent.ROLLBACK
+        if origin.renews_volumes:
+            changed.volume_renewals += 1
+            changed.ClearField("implicit_volumes")
     return changed
 
 

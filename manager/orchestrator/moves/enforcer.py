@@ -31,6 +31,7 @@ from flota.specs.rollout.lifecycle import (
 )
 from flota.specs.sort_keys import creation_order
 from flota.specs.task_states import is_replica
+from flota.specs.volumes.claims import all_mounts
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import RestartPolicy, TaskState
@@ -82,7 +83,7 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
 
 def _can_move(task: Task) -> bool:
     """Whether the task is serving, has mounts, and could get a replacement on a node that runs other replicas."""
-    if not task.spec.container.mounts or not is_started_and_wanted(task):
+    if not all_mounts(task) or not is_started_and_wanted(task):
         return False
     return task.spec.restart.condition != RestartPolicy.CONDITION_NONE and not limit_per_node(task)
 

@@ -17,6 +17,7 @@ from flota.specs.defaults import mode_of
 from flota.specs.rollout.lifecycle import is_desired_to_run, is_down, is_started_and_wanted
 from flota.specs.task_states import is_replica
 from flota.specs.volumes import writers
+from flota.specs.volumes.claims import all_mounts
 from flota.specs.volumes.volume_moves import outlasts_drain
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy
@@ -24,7 +25,7 @@ from flota.v1.types_pb2 import NodeAvailability, RestartPolicy
 
 def starts_first(service: Service) -> bool:
     """Whether a move of one of the service's tasks starts the new task before the old one stops."""
-    return writers.starts_first(service.spec, service.spec.update)
+    return writers.starts_first(service.spec, service.spec.update) and not service.implicit_volumes
 
 
 def has_leaving_task(service_id: str, tables: ReadTables) -> bool:
@@ -90,7 +91,7 @@ def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:
     False if no other node can run the task. Also false if the machine is shutting down, in which case the task waits
     for the machine to return.
     """
-    node = tables.nodes.get(task.node_id) if task.spec.container.mounts else None
+    node = tables.nodes.get(task.node_id) if all_mounts(task) else None
     if node is None or is_down(node) or node.description.shutting_down:
         return False
     here = [home for home in binding_homes(task, tables) if home.node_id == node.id]

@@ -113,7 +113,7 @@ def _tries_volumes(new: Task, others: Iterable[Task]) -> bool:
 def begin_update(service: Service, slot: Slot, world: World, *, start_first: bool) -> Group:
     """Begin to replace the slot's tasks by one of the service's current version."""
     old = max(slot.live, key=lambda task: (task.status.state if not is_terminal(task) else -1, not task.on_trial))
-    # An update that would run start-first beside such files is refused, but a rollback is not.
+    # Written files have one writer, so their task stops first.
     start_first &= not image_volumes.paths_at_risk(image_volumes.holder_of(service, world.tables), service.spec.task)
     versions = f"spec version {old.spec_version.index} → {service.spec_version.index}"
     why = f"replaces {short(old.id)}: {versions}, {'start-first' if start_first else 'stop-first'}"

@@ -28,6 +28,7 @@ from flota.specs.services.replicas import replicas_of
 from flota.specs.services.service_tasks import place_of
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_replica, is_wanted
+from flota.specs.volumes.claims import all_mounts
 from flota.v1.objects_pb2 import Service
 
 CONCENTRATED = Code(
@@ -139,7 +140,7 @@ async def _exposures(view: View) -> list[_Exposure]:
             declared.setdefault(quorum, []).append(service)
         elif counts := _exposed(view, service):
             exposures.append(_Exposure([service], counts))
-        elif service.spec.task.container.mounts:
+        elif all_mounts(service):
             undeclared.append(service)
     if len(view.store.nodes) > 1:
         async for services in each([*declared.values(), *await apparent_quorums(undeclared, view.store)]):
@@ -168,7 +169,7 @@ def _exposed(view: View, service: Service) -> Counter[str] | None:
     has_volumes = False
     for task in view.store.tasks.by("service", service.id):
         if is_wanted(task) and is_replica(task):
-            if not counts and task.spec.container.mounts:
+            if not counts and all_mounts(task):
                 has_volumes = bool(own_volume(task, view.store))
             counts[task.node_id] += 1
             if len(counts) > 1 and not has_volumes:

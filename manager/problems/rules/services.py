@@ -340,8 +340,17 @@ def crashing(view: View, service: Service) -> Findings:
         text = f"tasks of service {name} keep running out of memory"
     else:
         text, why = f"tasks of service {name} keep crashing", quoting_task(reason(last), last)
-        fix = offer(f"flota logs {shell_words(name)}") + _volume_repair(view, service, last)
+        fix = offer(f"flota logs {shell_words(name)}") + _volume_repair(view, service, last) + _volume_renewal(service)
     yield CRASHING.problem(service, text, fix, reason=why, cause=failed_update_id(view, service))
+
+
+def _volume_renewal(service: Service) -> str:
+    """Return the end of a remedy for a program that a stale file in its implicit volume may keep from starting."""
+    if not service.implicit_volumes:
+        return ""
+    command = offer(f"flota service update --renew-anon-volumes {shell_words(service.spec.annotations.name)}")
+    paths = ", ".join(sorted(service.implicit_volumes))
+    return f"; to start without the files in {paths}, which will be missing: {command}"
 
 
 def _volume_repair(view: View, service: Service, crashed: Task) -> str:

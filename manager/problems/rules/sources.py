@@ -7,7 +7,6 @@ from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import (
     SOURCE_FAULT_DISK_FULL,
-    SOURCE_FAULT_FILES_AT_RISK,
     SOURCE_FAULT_GIT_CREDENTIALS,
     SOURCE_FAULT_REGISTRY_LOGIN,
 )
@@ -29,8 +28,6 @@ SOURCE_UNREADABLE = Code(
 def followed_images(view: View, service: Service) -> Findings:
     followed = service.followed_image
     if not service.spec.HasField("follow_image") or service.spec.stopped or not followed.error:
-        return
-    if followed.fault == SOURCE_FAULT_FILES_AT_RISK:
         return
     name = service.spec.annotations.name
     cause = followed.error

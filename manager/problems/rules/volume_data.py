@@ -10,17 +10,17 @@ from flota.manager.homes.preflight.failovers import followed_volume
 from flota.manager.homes.states import lineages
 from flota.manager.orchestrator.supervision.lost_nodes.replacing import is_away, lost_after
 from flota.manager.problems.model import ADVICE, WARNING, Code, Findings, View, each_node, each_service
-from flota.manager.problems.rules.image_volumes import how_to_mount
+from flota.specs.access.ownership import STACK
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import Diagnostic, offer
 from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout.lifecycle import is_down, runs_or_will_run
-from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
 from flota.specs.services.task_templates import expand
+from flota.specs.syntax.pairs import join_fields
 from flota.specs.volumes import failover
+from flota.specs.volumes.claims import all_mounts
 from flota.specs.volumes.failover import may_leave
-from flota.specs.volumes.image_volumes import ending_volumes
 from flota.v1.objects_pb2 import BindHome, Node, Service, Task
 from flota.v1.types_pb2 import ContainerStatus, NodeAvailability, NodeState, TaskState
 
@@ -61,7 +61,7 @@ HIDDEN = Code(
     "copies",
     WARNING,
     meaning="The image declares a `VOLUME` below a mount's target that is not [a part of that "
-    "mount](image-volumes.md#below-a-mount). What the task writes there is not backed up, copied or moved.",
+    "mount](storage.md#below-a-mount). What the task writes there is not in the mount, nor in its backups.",
     remedy="Save those files while the task runs, and then mount a volume at the image's path. If those "
     "files are disposable, acknowledge the problem.",
 )
@@ -69,10 +69,8 @@ ANONYMOUS = Code(
     "volume-anonymous",
     "copies",
     ADVICE,
-    meaning="The image of a service with one replica has files in a `VOLUME` that the service does not mount. Each "
-    "new task starts with the image's files again, as after an update, a crash or a drain. What its predecessor wrote "
-    "is in a [saved volume](image-volumes.md#saved-volumes). The same "
-    "applies to what a task of any service has written to its [copy of a project's files](project-files.md#files).",
+    meaning="A task has written to its [copy of a project's files](project-files.md#files). Each new task starts with "
+    "the project's files again. What its predecessor wrote is in a [saved volume](project-files.md#written-files).",
     remedy="Save the files while the task runs, and then mount a named volume at that path. If they are disposable, "
     "acknowledge the problem.",
 )
@@ -111,8 +109,8 @@ FAILOVER_BLOCKED = Code(
     "failover-blocked",
     "copies",
     WARNING,
-    meaning="A service writes to a volume with `on-loss=copy`, and also to a local bind mount, to a volume whose "
-    "`device` is a path, or to a `VOLUME` of its image. A failover would leave those files behind, so no copy is "
+    meaning="A service writes to a volume with `on-loss=copy`, and also to a local bind mount, or to a volume whose "
+    "`device` is a path. A failover would leave those files behind, so no copy is "
     "promoted: all services of the volume wait for a lost node.",
     remedy="Keep those files in a volume with the same copies, or the bind source on a network file system. If the "
     "service can do without them, give it its own `--lost-after`. A bind source must exist on the node with the copy.",
@@ -123,7 +121,7 @@ _CODES = {Cause.LOST: LOST, Cause.ONLY_BACKUP: ONLY_BACKUP_LEFT, Cause.SEARCH_FA
 
 @each_service
 def awaited_volumes(view: View, service: Service) -> Findings:
-    if not service.spec.task.container.mounts:
+    if not all_mounts(service):
         return
     tasks = (task for task in view.store.tasks.by("service", service.id) if not task.node_id and runs_or_will_run(task))
     waits = {(wait.volume, wait.cause): wait for task in tasks for wait in homes.waits(task, view.store)}
@@ -277,17 +275,6 @@ def hidden_volumes(view: View, service: Service) -> Findings:
 
 
 @each_service
-def anonymous_volumes(view: View, service: Service) -> Findings:
-    if is_job(service) or not has_one_replica(service.spec):
-        return
-    name = service.spec.annotations.name
-    running = _running(view, service)
-    for path in sorted({path for one in running for path in ending_volumes(one) if path in one.unmounted_volumes}):
-        text = f"the image of service {name} has a VOLUME at {path}: each new task starts without its writes"
-        yield ANONYMOUS.problem(service, text, _how_to_mount(service, path), part=path)
-
-
-@each_service
 def written_copies(view: View, service: Service) -> Findings:
     if is_job(service) or not any(mount.image_writable for mount in service.spec.task.container.mounts):
         return
@@ -303,4 +290,10 @@ def _running(view: View, service: Service) -> list[ContainerStatus]:
 
 
 def _how_to_mount(service: Service, path: str) -> str:
-    return f"save those files; then: {how_to_mount(service, path)}"
+    """Return the step that mounts a named volume. A stack's next deploy would remove a mount that its file lacks."""
+    if STACK in service.spec.annotations.labels:
+        return f"save those files; then: `volumes: [NAME:{path}]` in the stack's file"
+    mount = join_fields(["source=VOLUME", f"target={path}"])
+    return (
+        f"save those files; then: flota service update --mount-add {shell_words(mount, service.spec.annotations.name)}"
+    )

@@ -353,7 +353,7 @@ def unprotected_volumes(view: View, service: Service) -> Findings:
     name = service.spec.annotations.name
     # A plan without a path is for the service's only named volume.
     saved = {plan.path for plan in service.spec.backups if plan.schedule}
-    for mount in written_alone(service).mounts:
+    for mount in written_alone(service.spec).mounts:
         if _is_local(mount) and not is_copied(mount) and saved.isdisjoint(("", mount.target)):
             volume = TEMPLATE.sub(lambda found: name if found[1] == "Service.Name" else "*", mount.source)
             text = f"volume {volume} of service {name} has neither a copy nor a backup"

@@ -23,6 +23,7 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.nodes.node_names import node_name
 from flota.specs.stacks.stack_names import stack_by_prefix
 from flota.specs.versions import full_name, name_of
+from flota.specs.volumes.implicit import service_of_implicit
 from flota.specs.volumes.kept_names import service_of_saved
 from flota.stacks.versions import is_generated
 from flota.v1.local_pb2 import ListVolumesRequest, ListVolumesResponse, RemoveVolumeRequest, RemoveVolumeResponse
@@ -132,7 +133,11 @@ class StackData:
             return "an admin has made it outside the stack, and shares it"
         # A template also matches names to which it has never expanded.
         hostnames = {node.description.hostname for node in self.store.nodes}
-        is_made_by_task = service_of_saved(name) or any(matches(source, name, hostnames) for source in mounts)
+        is_made_by_task = (
+            service_of_saved(name)
+            or service_of_implicit(name)
+            or any(matches(source, name, hostnames) for source in mounts)
+        )
         if name not in mounts and not (label and is_made_by_task):
             return f"no recorded deploy has mounted it (to remove it: flota volume rm {shell_words(volume.name)})"
         if not label and not may_change(self.caller, stack_by_prefix(name, stacks)):

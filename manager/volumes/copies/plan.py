@@ -13,6 +13,7 @@ from flota.manager.store import ReadTables, Transaction
 from flota.specs.messages.diagnostics import Wording, write_field
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.task_states import template_slot
+from flota.specs.volumes.claims import all_mounts
 from flota.specs.volumes.copies import every, is_copied
 from flota.specs.volumes.states import newest_first, of_sync_cycle
 from flota.specs.volumes.writers import is_global
@@ -49,7 +50,7 @@ def groups(services: Iterable[Service], tables: ReadTables) -> Iterator[Group]:
     """Yield the groups of copied volumes. A volume that several services copy belongs to the first one's group."""
     seen: set[str] = set()
     for service in sorted(services, key=lambda one: one.id):
-        mounts = list(filter(is_copied, service.spec.task.container.mounts))
+        mounts = list(filter(is_copied, all_mounts(service)))
         slots = {1, *(task.slot for task in tables.tasks.by("service", service.id))} if mounts else ()
         for slot in sorted(slots):
             task = example_task(service, slot=slot)
@@ -280,7 +281,7 @@ def set_problem(tx: Transaction, group: Group, text: Wording, full_node_ids: Seq
 def is_wanted_copied(home: VolumeHome, tables: ReadTables) -> bool:
     """Whether a writer of the volume may ask for copies of it."""
     writers = filter(None, map(tables.services.by_name, home.writers))
-    mounts = (mount for writer in writers for mount in writer.spec.task.container.mounts if is_copied(mount))
+    mounts = (mount for writer in writers for mount in all_mounts(writer) if is_copied(mount))
     return any("{{" in mount.source or mount.source == home.name for mount in mounts)
 
 

@@ -9,6 +9,7 @@ from flota.manager.store import ReadTables
 from flota.manager.volumes.copies import surveys
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.specs.nodes.node_names import node_name
+from flota.specs.volumes.implicit import service_of_implicit
 from flota.specs.volumes.kept_names import service_of_saved
 from flota.specs.volumes.lineage import created_at_of
 from flota.specs.volumes.states import compare_directories
@@ -34,7 +35,9 @@ async def _compare(tables: ReadTables, nodes: CopyNodes, node_id: str, names: Se
 
 
 async def _why_kept(tables: ReadTables, nodes: CopyNodes, node_id: str, name: str) -> str:
-    if (service := service_of_saved(name)) and tables.services.by_name(service) is not None:
+    if (service := service_of_saved(name) or service_of_implicit(name)) and tables.services.by_name(
+        service
+    ) is not None:
         return f"it has files that service {service} has written"
     volume = name.removesuffix(".copy")
     stored = tables.volume_homes.by("name", volume)

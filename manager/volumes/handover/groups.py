@@ -10,7 +10,7 @@ from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.services.replicas import replicas_of
 from flota.specs.sort_keys import creation_order
 from flota.specs.task_states import is_release, is_replica, is_terminal
-from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.claims import all_mounts, claims_of
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
 from flota.v1.types_pb2 import TaskState
 
@@ -74,7 +74,7 @@ def services_of(some: list[VolumeHome], tables: ReadTables) -> list[Service]:
         found.update((service.id, service) for service in (*writers, *tables.services.by("volume", home.name)))
     # Also scan the node's tasks: the index lacks volume names with a slot template, and the mounts of earlier specs.
     for node_id in {home.node_id for home in some}:
-        tasks = (task for task in tables.tasks.by("node", node_id) if task.spec.container.mounts)
+        tasks = (task for task in tables.tasks.by("node", node_id) if all_mounts(task))
         services = (tables.services.get(task.service_id) for task in tasks if not is_terminal(task))
         found.update((service.id, service) for service in services if service is not None)
     return [found[id] for id in sorted(found)]

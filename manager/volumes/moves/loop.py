@@ -27,6 +27,7 @@ from flota.specs.ids import new_id
 from flota.specs.messages.diagnostics import Wording, diagnostic_of, write_field
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.rollout.lifecycle import runs_or_will_run
+from flota.specs.volumes.claims import all_mounts
 from flota.v1.objects_pb2 import Node, Task, VolumeHome, VolumeMove
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability
@@ -137,7 +138,7 @@ class Moves(KeyedController[_Key]):
     def _keys_of(self, event: Event) -> Iterator[_Key]:
         obj, old = event.object, event.old
         node_ids: Iterable[str]
-        if isinstance(obj, Task) and obj.spec.container.mounts:
+        if isinstance(obj, Task) and all_mounts(obj):
             node_ids = self._nodes_to_leave(obj)
         elif isinstance(obj, VolumeHome) and _is_news(event, obj):
             yield _Key("move", obj.move.id)

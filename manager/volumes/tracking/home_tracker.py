@@ -19,6 +19,7 @@ from flota.manager.store import Event, ReadTables, Store, StoreError, Transactio
 from flota.rpc.errors import FlotaError
 from flota.specs.services.replicas import max_replicas
 from flota.specs.task_states import is_terminal
+from flota.specs.volumes.claims import all_mounts
 from flota.specs.volumes.writers import is_only_writer, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
@@ -124,7 +125,8 @@ def _may_drop_volumes(old: Service, service: Service) -> bool:
     ends.
     """
     mounts = [one.task.container.mounts for one in (old.spec, service.previous_spec) if one.task.container.mounts]
-    return any(one != service.spec.task.container.mounts for one in mounts)
+    has_other_mounts = any(one != service.spec.task.container.mounts for one in mounts)
+    return has_other_mounts or old.implicit_volumes != service.implicit_volumes
 
 
 def _is_unconfirmed(home: VolumeHome) -> bool:
@@ -168,7 +170,7 @@ class Homes(WatchLoop):
     def _on_events(self, events: Iterable[Event]) -> None:
         for event in events:
             obj, old, removed = event.object, event.old, event.kind == StoreAction.KIND_REMOVE
-            if isinstance(obj, Task) and obj.spec.container.mounts:
+            if isinstance(obj, Task) and all_mounts(obj):
                 self._note_task(obj, removed)
             elif isinstance(obj, Node):
                 self._note_node(obj, old, removed)

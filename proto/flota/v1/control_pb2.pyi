@@ -780,6 +780,7 @@ class UpdateServiceRequest(_message.Message):
     ROLLBACK_TO_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     EXPLICIT_MONITORS_FIELD_NUMBER: _builtins.int
+    RENEW_ANON_VOLUMES_FIELD_NUMBER: _builtins.int
     DEPLOYED_SERVICES_FIELD_NUMBER: _builtins.int
     GOES_BACK_FIELD_NUMBER: _builtins.int
     PREFERS_PREVIOUS_LOGIN_FIELD_NUMBER: _builtins.int
@@ -789,6 +790,8 @@ class UpdateServiceRequest(_message.Message):
     """With ROLLBACK_PREVIOUS: the number of the revision to go back to; 0 = the previous one."""
     as_given: _builtins.bytes
     """From the Docker API: Service.as_given. If set, even an update that changes nothing is stored, as in Docker."""
+    renew_anon_volumes: _builtins.bool
+    """The new task starts on new implicit volumes. The former ones stay. `spec` must replace the tasks."""
     @_builtins.property
     @_deprecated("""This field has been marked as deprecated using proto field options.""")
     def goes_back(self) -> _builtins.bool: ...
@@ -819,13 +822,14 @@ class UpdateServiceRequest(_message.Message):
         rollback_to: _builtins.int = ...,
         as_given: _builtins.bytes = ...,
         explicit_monitors: _abc.Iterable[_builtins.str] | None = ...,
+        renew_anon_volumes: _builtins.bool = ...,
         deployed_services: _abc.Iterable[_builtins.str] | None = ...,
         goes_back: _builtins.bool = ...,
         prefers_previous_login: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "deployed_services", b"deployed_services", "explicit_monitors", b"explicit_monitors", "goes_back", b"goes_back", "prefers_previous_login", b"prefers_previous_login", "rollback", b"rollback", "rollback_to", b"rollback_to", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "deployed_services", b"deployed_services", "explicit_monitors", b"explicit_monitors", "goes_back", b"goes_back", "prefers_previous_login", b"prefers_previous_login", "renew_anon_volumes", b"renew_anon_volumes", "rollback", b"rollback", "rollback_to", b"rollback_to", "service_id", b"service_id", "spec", b"spec", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1430,6 +1430,26 @@ class Service(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ImplicitVolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -1473,6 +1493,8 @@ class Service(_message.Message):
     DECLARED_WITH_FIELD_NUMBER: _builtins.int
     SCALED_FROM_FIELD_NUMBER: _builtins.int
     WENT_BACK_FIELD_NUMBER: _builtins.int
+    IMPLICIT_VOLUMES_FIELD_NUMBER: _builtins.int
+    VOLUME_RENEWALS_FIELD_NUMBER: _builtins.int
     TEMPLATE_LIMITS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
@@ -1501,6 +1523,8 @@ class Service(_message.Message):
     """The number of replicas that its last deploy left, if it has been scaled by hand since; otherwise 0."""
     went_back: _builtins.bool
     """Its task spec comes from a rollback, so its task takes over the files in its image's VOLUMEs from any image."""
+    volume_renewals: _builtins.int
+    """Counts the uses of `--renew-anon-volumes`. A task takes nothing over from one with another count."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1625,6 +1649,10 @@ class Service(_message.Message):
         """The ids of the services that have it in `undeclared_writers`, if one deploy has sent both since."""
 
     @_builtins.property
+    def implicit_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By path: the written volumes that its single replica uses without a mount in its spec."""
+
+    @_builtins.property
     def template_limits(self) -> Global___TemplateLimits:
         """Unset if a release before 0.11.0 stored the spec. Read it with `template_limits` (task_templates.py)."""
 
@@ -1674,11 +1702,13 @@ class Service(_message.Message):
         declared_with: _abc.Iterable[_builtins.str] | None = ...,
         scaled_from: _builtins.int = ...,
         went_back: _builtins.bool = ...,
+        implicit_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        volume_renewals: _builtins.int = ...,
         template_limits: Global___TemplateLimits | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "template_limits", b"template_limits", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovered_slots", b"recovered_slots", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "implicit_volumes", b"implicit_volumes", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovered_slots", b"recovered_slots", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "volume_renewals", b"volume_renewals", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1716,6 +1746,8 @@ class InheritedVolumes(_message.Message):
     IMAGE_ID_FIELD_NUMBER: _builtins.int
     STARTS_BESIDE_FIELD_NUMBER: _builtins.int
     MAY_START_EMPTY_FIELD_NUMBER: _builtins.int
+    MAKES_VOLUMES_FIELD_NUMBER: _builtins.int
+    RENEWALS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node that the task prefers, as it has the directories."""
     image_id: _builtins.str
@@ -1724,6 +1756,10 @@ class InheritedVolumes(_message.Message):
     """That task runs on while this one starts, so this one takes nothing over."""
     may_start_empty: _builtins.bool
     """The task may start on a node that lacks the files."""
+    makes_volumes: _builtins.bool
+    """The node keeps the files in implicit volumes, and turns the directories into such. A node of 0.11.0 ignores it."""
+    renewals: _builtins.int
+    """Service.volume_renewals when the task was created."""
     @_builtins.property
     def directories(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """That task's ContainerStatus.kept_volumes and held_volumes, without the disposable ones."""
@@ -1739,10 +1775,12 @@ class InheritedVolumes(_message.Message):
         image_id: _builtins.str = ...,
         starts_beside: _builtins.bool = ...,
         may_start_empty: _builtins.bool = ...,
+        makes_volumes: _builtins.bool = ...,
+        renewals: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directories", b"directories", "held", b"held", "image_id", b"image_id", "may_start_empty", b"may_start_empty", "node_id", b"node_id", "starts_beside", b"starts_beside"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directories", b"directories", "held", b"held", "image_id", b"image_id", "makes_volumes", b"makes_volumes", "may_start_empty", b"may_start_empty", "node_id", b"node_id", "renewals", b"renewals", "starts_beside", b"starts_beside"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2143,6 +2181,7 @@ class Task(_message.Message):
     INHERITED_VOLUMES_FIELD_NUMBER: _builtins.int
     MERGES_IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
     SAVED_VOLUMES_FIELD_NUMBER: _builtins.int
+    IMPLICIT_MOUNTS_FIELD_NUMBER: _builtins.int
     JOB_ITERATION_FIELD_NUMBER: _builtins.int
     GATE_ATTEMPT_FIELD_NUMBER: _builtins.int
     ONE_OFF_FIELD_NUMBER: _builtins.int
@@ -2414,6 +2453,10 @@ class Task(_message.Message):
         """The paths whose written files no later task takes over. The node moves them to a named volume when the task ends."""
 
     @_builtins.property
+    def implicit_mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]:
+        """The mounts of those of Service.implicit_volumes that the task uses, and that tie it to their home."""
+
+    @_builtins.property
     def job_iteration(self) -> _types_pb2.Version:
         """---- Tasks that are no ordinary replicas ----
 
@@ -2517,6 +2560,7 @@ class Task(_message.Message):
         inherited_volumes: Global___InheritedVolumes | None = ...,
         merges_image_volumes: _builtins.bool = ...,
         saved_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        implicit_mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
         job_iteration: _types_pb2.Version | None = ...,
         gate_attempt: _builtins.int = ...,
         one_off: Global___OneOff | None = ...,
@@ -2533,7 +2577,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["bind_search", b"bind_search", "blocked_by_diagnostic", b"blocked_by_diagnostic", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "inherited_volumes", b"inherited_volumes", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "one_off", b"one_off", "recovered_at", b"recovered_at", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_by_diagnostic", b"blocked_by_diagnostic", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "obeys_firewall", b"obeys_firewall", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "saved_volumes", b"saved_volumes", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_from", b"allow_from", "assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "awaited_ports", b"awaited_ports", "backup_searches", b"backup_searches", "bind_search", b"bind_search", "blocked_by", b"blocked_by", "blocked_by_diagnostic", b"blocked_by_diagnostic", "blocked_since", b"blocked_since", "confirmation_asked_at", b"confirmation_asked_at", "confirmed_until", b"confirmed_until", "decisions", b"decisions", "declares_ports", b"declares_ports", "desired_state", b"desired_state", "download_advanced_at", b"download_advanced_at", "earlier_listeners", b"earlier_listeners", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "expected_volumes", b"expected_volumes", "failed_move", b"failed_move", "former_node_id", b"former_node_id", "front_port_lead", b"front_port_lead", "gate_attempt", b"gate_attempt", "health_host", b"health_host", "holds_lease", b"holds_lease", "id", b"id", "image_limits", b"image_limits", "implicit_mounts", b"implicit_mounts", "in_quorum", b"in_quorum", "in_stack_cgroup", b"in_stack_cgroup", "inherited_volumes", b"inherited_volumes", "interrupted", b"interrupted", "ipv4_ports", b"ipv4_ports", "job_iteration", b"job_iteration", "keeps_affinities", b"keeps_affinities", "kind", b"kind", "late_ports", b"late_ports", "left_out_volumes", b"left_out_volumes", "listen_deadline", b"listen_deadline", "log_driver", b"log_driver", "measured", b"measured", "merges_image_volumes", b"merges_image_volumes", "meta", b"meta", "moves", b"moves", "must_listen", b"must_listen", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "obeys_firewall", b"obeys_firewall", "on_trial", b"on_trial", "one_off", b"one_off", "own_version_ports", b"own_version_ports", "passive", b"passive", "predecessor_ports", b"predecessor_ports", "proven", b"proven", "recovered_at", b"recovered_at", "released_at", b"released_at", "replaces", b"replaces", "replaces_running", b"replaces_running", "restarts", b"restarts", "resumed_at", b"resumed_at", "resumed_index", b"resumed_index", "room_after", b"room_after", "routed_ports", b"routed_ports", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "runs_only_steps", b"runs_only_steps", "runs_service_steps", b"runs_service_steps", "saved_volumes", b"saved_volumes", "served_ports", b"served_ports", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slice_ends", b"slice_ends", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status", "target_ports", b"target_ports", "template_limits", b"template_limits", "unhealthy_at_on_node", b"unhealthy_at_on_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -41,37 +41,85 @@ def test_postgresql_keeps_its_rows(make_lab: Callable[..., Lab], tmp_path: Path)
     m1.flota("node", "update", "--availability", "active", "m1")
     sql("create table rows as select generate_series(1, 1000)")
 
-    lost = m1.exec(["flota", "run", "db", "sh", "-c", "echo 1 >/data/migrated"], check=False)
-    assert (lost.returncode, "the image's VOLUME /data" in lost.stderr) == (1, True)
-    m1.flota("run", "db", "sh", "-c", "echo 1 >/tmp/harmless")
+    def keeps_rows(count: int) -> None:
+        nonlocal started
+        started = started_after(started)
+        assert sql("select count(*) from rows") == str(count)
+        assert sql("insert into rows values (0)") == "INSERT 0 1"
 
+    m1.flota("run", "db", "sh", "-c", "[ ! -e /data/pg ]")
     m1.flota("task", "kill", "db.1")
-    started = started_after(started)
-    assert sql("insert into rows values (0)") == "INSERT 0 1"
+    keeps_rows(1000)
+    m1.flota("service", "update", "--image", "db:2", "db")
+    keeps_rows(1001)
+    assert "VERSION=2" in m1.flota("exec", "db", "env")
+    m1.flota("service", "rollback", "db")
+    keeps_rows(1002)
 
-    m1.flota("node", "update", "--availability", "drain", "w1")
-    wait_until(
-        lambda: "waits for its image's VOLUME /data on w1" in m1.flota("service", "ps", "--no-trunc", "db"), "the wait"
-    )
-    assert sql("select count(*) from rows") == "1001"
-    m1.flota("node", "update", "--availability", "active", "w1")
+    lab.kill("w1")
+    wait_until(lambda: "as the task is the only writer" in m1.flota("service", "ps", "--no-trunc", "db"), "the wait")
+    lab.start("w1")
+    keeps_rows(1003)
 
-    refused = m1.exec(["flota", "service", "update", "--detach", "--image", "db:2", "db"], check=False)
-    assert "a new image does not take over" in refused.stderr
-    m1.flota("service", "update", "--image", "db:2", "--mount-add", "source=rows,target=/data", "db")
     m1.flota("node", "update", "--availability", "drain", "--wait", "w1")
-    started_after(started)
-    assert sql("select count(*) from rows") == "1001"
+    keeps_rows(1004)
     assert "Running" in m1.flota("node", "ps", "m1")
-    lab.nodes["w1"].flota("swarm", "leave")
-    assert ".saved-" not in lab.nodes["w1"].flota("volume", "ls", "--here")
+    m1.flota("service", "update", "--mount-add", "source=rows,target=/data", "db")
+    keeps_rows(1005)
+    m1.flota("task", "kill", "db.1")
+    keeps_rows(1006)
 
 
-def test_rollbacks_replacements_and_a_leave_keep_the_files(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_a_new_image_replaces_only_its_own_files(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     m1 = make_lab(1, 0).nodes["m1"]
-    for name, content in (("empty", ""), ("seeded", "COPY Dockerfile /data/\n")):
-        (tmp_path / "Dockerfile").write_text(f"FROM busybox\n{content}VOLUME /data\nCMD sleep 1d\n")
-        m1.flota("image", "build", "--network", "none", "-t", name, str(tmp_path))
+
+    def build(version: int) -> None:
+        for name, text in (("code", version), ("conf", version), ("start", "#!/bin/sh\nexec sleep 1d")):
+            (tmp_path / name).write_text(f"{text}\n")
+        (tmp_path / "start").chmod(0o755)
+        files = f'COPY code conf /app/\nCOPY start /app/start{version}\nVOLUME /app\nCMD ["/app/start{version}"]\n'
+        (tmp_path / "Dockerfile").write_text(f"FROM busybox\n{files}")
+        m1.flota("image", "build", "--network", "none", "-t", f"app:{version}", str(tmp_path))
+
+    def deploy(version: int) -> str:
+        build(version)
+        service = {"image": f"app:{version}", "stop_grace_period": "0s", "deploy": {"update_config": {"monitor": "1s"}}}
+        (tmp_path / "compose.yml").write_text(json.dumps({"services": {"web": service}}))
+        return said("stack", "deploy", "-c", str(tmp_path / "compose.yml"), "shop")
+
+    def said(*arguments: str) -> str:
+        done = m1.exec(["flota", *arguments])
+        return done.stdout + done.stderr
+
+    def inside(script: str) -> list[str]:
+        return m1.flota("exec", "shop_web", "sh", "-c", f"cd /app; {script}").split()
+
+    def until_recorded() -> None:
+        scale = ["flota", "service", "update", "--dry-run", "--replicas", "2", "shop_web"]
+        wait_until(lambda: "a second replica would lack" in m1.exec(scale, check=False).stderr, "the node's report")
+
+    deploy(1)
+    inside("echo mine >conf; echo photo >upload")
+    until_recorded()
+    assert ".replaced-TIME" in deploy(2)
+    assert inside("ls; cat code conf upload") == ["code", "conf", "start2", "upload", "2", "2", "photo"]
+    first, replaced = m1.flota("volume", "ls", "--here", "-q").split()
+    assert (m1.disk / "flota/volumes" / replaced / "_data/conf").read_text() == "mine\n"
+
+    m1.flota("service", "update", "--renew-anon-volumes", "shop_web")
+    assert inside("ls; echo 1 >rows") == ["code", "conf", "start2"]
+    until_recorded()
+    [second] = set(m1.flota("volume", "ls", "--here", "-q").split()) - {first, replaced}
+    assert second in said("stack", "rm", "shop")
+    assert len(m1.flota("volume", "ls", "--here", "-q").split()) == 3
+    m1.flota("stack", "rm", "--volumes", "shop")
+    assert not m1.flota("volume", "ls", "--here", "-q").split()
+
+
+def test_rollbacks_and_a_leave_keep_the_files(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nVOLUME /data\nCMD sleep 1d\n")
+    m1.flota("image", "build", "--network", "none", "-t", "empty", str(tmp_path))
     quick = ("--stop-grace-period", "0s", "--update-monitor", "1s", "--rollback-monitor", "1s")
 
     def deploy(**replicas: int) -> None:
@@ -107,27 +155,14 @@ def test_rollbacks_replacements_and_a_leave_keep_the_files(make_lab: Callable[..
         write(service)
     for service in kept:
         until_held(service)
+    wait_until(lambda: sorted(saved().values()) == list(kept), "a volume for each single replica")
     m1.flota("service", "rollback", "db")
     m1.flota("stack", "rollback", "shop")
     assert "VERSION" not in m1.flota("exec", "db", "env")
-    for service in kept:
+    assert "shop_later" not in m1.flota("service", "ls")
+    for service in ("db", "shop_db"):
         assert (len(running(service)), m1.flota("exec", service, "cat", "/data/rows").strip()) == (1, service)
-
-    for service in ("app", "removed"):
-        m1.flota("service", "create", *quick, "--name", service, "seeded")
-        write(service)
-    m1.flota("service", "rm", "removed")
-    for _ in range(2):
-        m1.flota("service", "update", "--force", "app")
-    [(name, rows)] = saved().items()
-    assert (name.partition(".saved-")[0], rows) == ("app", "app")
-    wait_until(
-        lambda: "has what a task of service app wrote to /data" in m1.flota("status", "--all", check=False),
-        "the advice",
-    )
-    m1.flota("service", "update", "--mount-add", f"source={name},target=/data", "app")
-    assert m1.flota("exec", "app", "cat", "/data/rows").strip() == "app"
 
     m1.flota("service", "stop", "db")
     m1.flota("swarm", "leave", "--force")
-    assert sorted(saved().values()) == ["app", *kept]
+    assert sorted(saved().values()) == list(kept)

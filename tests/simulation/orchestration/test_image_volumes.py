@@ -1,6 +1,6 @@
-"""A single replica keeps the files in its image's VOLUME. The workers choose real directories.
+"""Below feature level 14, and on nodes of 0.11.0, a single replica keeps its image's VOLUME in a task's directory.
 
-See docs/reference/image-volumes.md.
+The workers choose real directories. volumes/test_implicit.py has the implicit volumes that replace those.
 """
 
 import asyncio
@@ -25,7 +25,6 @@ from tests.simulation.orchestration.homes import DRAIN, errors, machines
 from tests.simulation.orchestration.machines import Kernel, Machine
 from tests.simulation.orchestration.stories import away
 from tests.simulation.scenes import in_scene
-from tests.unit.manager.problems.support import found
 
 ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
 
@@ -115,9 +114,6 @@ class Swarm(FaultySwarm):
 
         await self.store.update(write)
 
-    async def problems(self, code):
-        return await found(self.store, self.clock.now(), code)
-
 
 @asynccontextmanager
 async def scene():
@@ -129,6 +125,7 @@ async def scene():
             await world.set_cluster(
                 lambda cluster: setattr(cluster.spec.orchestration, "task_history_retention_limit", 1)
             )
+            await world.set_cluster(lambda cluster: setattr(cluster, "feature_level", 13))
             world.db = await world.deploy(world.spec("db"))
             yield (world,)
 
@@ -199,12 +196,9 @@ async def test_a_drain_leaves_the_task_running_with_its_files(world, order):
     assert len(world.runs(world.db)) == 1
     assert world.home is home
     assert "waits for its image's VOLUME /data on" in errors(world, world.db)
-    [problem] = await world.problems("image-volume-awaited")
-    assert "without the files" in problem.fix
     await world.set_availability(home.id, ACTIVE)
     await asyncio.sleep(60)
     assert world.rows == rows
-    assert not await world.problems("image-volume-awaited")
 
 
 @story
@@ -261,7 +255,6 @@ async def test_only_its_own_lost_after_lets_it_start_empty(world):
 @pytest.mark.parametrize("was_written", [False, True])
 @story
 async def test_it_fails_over_without_files(world, was_written):
-    assert len(await world.problems("image-volume-unmounted")) == 1
     if was_written:
         await world.write()
         world.rows.unlink()
@@ -270,14 +263,12 @@ async def test_it_fails_over_without_files(world, was_written):
     await home.lose_power()
     await asyncio.sleep(60)
     assert world.home is not home
-    assert not await world.problems("image-volume-awaited")
 
 
 @story
 async def test_a_cache_with_an_unnamed_volume_fails_over_and_does_not_return(world):
     await world.write()
     await world.edit(unnamed)
-    assert not await world.problems("image-volume-unmounted")
     home = world.home
     await away(60, home)
     await asyncio.sleep(30)

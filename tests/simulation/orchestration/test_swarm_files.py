@@ -182,7 +182,7 @@ async def test_only_a_change_that_replaces_a_task_names_the_files_that_end_with_
             unreachable = await preview_drain(world, task.node_id)
         assert "could not check" in unreachable
         for said in (status, drain, unreachable, await deploy(world, db=f"{keys}, environment: [V=2]")):
-            assert "VOLUME at /queue" in said
+            assert "/queue" not in said
             assert "written to its copy of /app" in said
 
 

@@ -1,4 +1,4 @@
-"""Chooses the directories of the VOLUMEs that are empty in a task's image. Everything here blocks.
+"""Chooses the directories of the VOLUMEs in a task's image. Everything here blocks.
 
 flota/specs/volumes/image_volumes.py explains the names of these directories.
 """
@@ -8,18 +8,19 @@ import json
 import os
 import re
 import stat
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from flota.base.files.descriptors import Closing
 from flota.base.files.path_checks import exists, is_dir, walk
-from flota.specs.messages.diagnostics import Diagnostic, setting
+from flota.specs.messages.diagnostics import Diagnostic, flag, setting
 from flota.specs.messages.error_reasons import Reason
 from flota.specs.task_states import is_replica
 from flota.specs.volumes.claims import keeps_writes
 from flota.specs.volumes.image_volumes import (
+    WEB_ROOT,
     is_disposable,
     is_transient,
     may_receive,
@@ -28,6 +29,7 @@ from flota.specs.volumes.image_volumes import (
     remedies,
     target_of,
 )
+from flota.specs.volumes.implicit import name_for, service_of_implicit
 from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime.configuration.bundle import HostMount
@@ -35,6 +37,7 @@ from flota.worker.runtime.container import BadContainer, Container
 from flota.worker.runtime.filesystem import mounts, rootfs_paths
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
 from flota.worker.runtime.security.user_namespace import UserNamespace
+from flota.worker.volumes import implicit
 from flota.worker.volumes.copy_up import has_data
 from flota.worker.volumes.filling import is_being_filled
 from flota.worker.volumes.store import check_name
@@ -107,8 +110,21 @@ def choose(container: Container, paths: ContainerPaths, places: Places) -> None:
         content = rootfs_paths.resolve(paths.rootfs, path)
         if task.merges_image_volumes and _is_in_storage(container, path) and not _has_entries(content):
             plan.merged.add(path)
-        elif is_kept(task) and not is_disposable(path, given) and not holds_files(content):
-            plan.kept[path] = f"{container.id}/volumes/{number}"
+        elif is_kept(task) and not is_disposable(path, given):
+            if task.inherited_volumes.makes_volumes:
+                plan.kept[path] = _new_volume(task, path)
+            elif not holds_files(content):
+                plan.kept[path] = f"{container.id}/volumes/{number}"
+
+
+def _new_volume(task: Task, path: str) -> str:
+    return NAMED + name_for(task, path, task.id + path)
+
+
+def _is_own(directory: str, task: Task) -> bool:
+    """Whether flota has made the directory for the service, so that a volume which the user mounts receives it."""
+    is_implicit = service_of_implicit(directory.removeprefix(NAMED)) == task.service_annotations.name
+    return not directory.startswith(NAMED) or (is_implicit and task.inherited_volumes.makes_volumes)
 
 
 def _inherit(container: Container, places: Places) -> dict[str, str]:
@@ -116,26 +132,43 @@ def _inherit(container: Container, places: Places) -> dict[str, str]:
     left, given = container.task.inherited_volumes, container.task.spec.container.mounts
     kept = {}
     for path, directory in left.directories.items():
-        data, mount = places.data(directory), mount_at(path, given)
+        data, mount, is_own = places.data(directory), mount_at(path, given), _is_own(directory, container.task)
         if mount is not None and directory == NAMED + mount.source:
             kept[path] = directory
         elif not exists(data):
-            if path in left.held and not left.may_start_empty and not (mount and directory.startswith(NAMED)):
-                loss = Diagnostic(f"this node no longer has the files of the image's VOLUME {path}", Reason.EXPLAINED)
-                lost_after = setting("--lost-after", "x-flota.lost_after")
-                raise BadContainer(loss + "; to start without them, give the service its own " + lost_after)
+            if path in left.held and not left.may_start_empty and not (mount and not is_own):
+                raise BadContainer(_loss(path, directory))
         elif mount is not None:
-            is_free = may_receive(mount) and not holds_files(places.data(NAMED + mount.source))
-            if is_free and not directory.startswith(NAMED):
+            is_free = may_receive(mount) and not _has_entries(places.data(NAMED + mount.source))
+            if is_own and is_free:
                 kept[path] = NAMED + mount.source
-            elif not directory.startswith(NAMED) and holds_files(data):
+            elif is_own and implicit.has_writes(data):
                 raise _refusal(path, f"the mount of {mount.source or path} would hide")
-        elif change := _obstacle(container):
-            if holds_files(data):
+        elif change := _obstacle(container, path, data):
+            if implicit.has_writes(data):
                 raise _refusal(path, change)
-        elif path in container.image.volumes and (holds_files(data) or not _is_in_storage(container, path)):
-            kept[path] = directory
+        elif _is_needed(container, path, data):
+            # A directory that is left could not be renamed to a volume, so a new volume receives its files.
+            is_copied = left.makes_volumes and not directory.startswith(NAMED)
+            kept[path] = _new_volume(container.task, path) if is_copied else directory
     return kept
+
+
+def _is_needed(container: Container, path: str, data: Path) -> bool:
+    """Whether the task mounts the directory. Written files stay in place also if the new image lacks the VOLUME."""
+    left, is_declared = container.task.inherited_volumes, path in container.image.volumes
+    if is_declared and not _is_in_storage(container, path):
+        return True
+    return (is_declared or left.makes_volumes) and (
+        implicit.has_writes(data) or (implicit.has_image_files(data) and is_declared)
+    )
+
+
+def _loss(path: str, directory: str) -> Diagnostic:
+    loss = Diagnostic(f"this node no longer has the files of the image's VOLUME {path}", Reason.EXPLAINED)
+    if directory.startswith(NAMED):
+        return loss + "; to start without them, update the service with " + flag("--renew-anon-volumes")
+    return loss + "; to start without them, give the service its own " + setting("--lost-after", "x-flota.lost_after")
 
 
 def _has_entries(data: Path) -> bool:
@@ -149,11 +182,15 @@ def _is_in_storage(container: Container, path: str) -> bool:
     return above is not None and (keeps_writes(above) or given.index(above) in container.volume_data)
 
 
-def _obstacle(container: Container) -> str:
+def _obstacle(container: Container, path: str, data: Path) -> str:
     left = container.task.inherited_volumes
     if left.starts_beside:
         return "a start-first update cannot take over"
-    return "a new image does not take over" if left.image_id not in ("", container.image_id) else ""
+    if left.image_id in ("", container.image_id):
+        return ""
+    if path == WEB_ROOT and not implicit.has_image_files(data):
+        return "a new image would not replace, so that the old code would go on running"
+    return "" if left.makes_volumes else "a new image does not take over"
 
 
 def _refusal(path: str, change: str) -> BadContainer:
@@ -188,13 +225,18 @@ def _make_inside(top: Path, path: PurePosixPath, like: Path, root: int) -> None:
             os.fchown(directory, wanted.st_uid, wanted.st_gid)
 
 
-def of_running(task: Task, paths: ContainerPaths) -> dict[str, str]:
-    """Return the directories of a container that an earlier release has created. Raises OSError."""
+def of_running(task: Task, paths: ContainerPaths, *, with_image_files: bool = False) -> dict[str, str]:
+    """Return the directories of a container that was created without implicit volumes. Raises OSError."""
     given, kept = task.spec.container.mounts, {}
     for mount in json.loads(paths.config.read_bytes())["mounts"]:
         path, found = mount["destination"], re.search(rf"/({task.id}/volumes/(\d+))/_data$", mount.get("source", ""))
         if found is None or int(found[2]) < len(given) or is_transient(path) or is_disposable(path, given):
             continue
-        if not holds_files(rootfs_paths.resolve(paths.rootfs, path)):
+        if with_image_files or not holds_files(rootfs_paths.resolve(paths.rootfs, path)):
             kept[path] = found[1]
     return kept
+
+
+def mount_points_below(path: str, targets: Iterable[str]) -> list[str]:
+    """Return the targets below the path, relative to it."""
+    return [one.removeprefix(f"{path}/") for one in targets if one.startswith(f"{path}/")]

@@ -39,7 +39,7 @@ def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
     replacement anyway, unless the task has a lease. controllers/leases terminates tasks with a lease.
     """
     swarm = cluster.spec if cluster is not None else None
-    mount = awaited_volume(service.spec, swarm) or awaited_bind(service.spec, swarm)
+    mount = awaited_volume(service, swarm) or awaited_bind(service.spec, swarm)
     is_leased = lease_of(service.spec.task.container.mounts) > 0
     return mount.source if mount is not None and (is_leased or not service.spec.lost_after.ByteSize()) else ""
 

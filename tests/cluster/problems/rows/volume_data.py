@@ -111,36 +111,12 @@ def mount_above_the_images_volume(scene):
     scene.run_fix((yield), VOLUME="uncovered")
 
 
-@row("volume-anonymous", "services", "forgetful", "has a VOLUME at /data: each new task starts without")
-def no_mount_for_the_images_volume(scene):
-    (context := scene.folder / "forgetful").mkdir()
-    (context / "Dockerfile").write_text("FROM busybox\nCOPY Dockerfile /data/\nVOLUME /data\n")
-    scene.flota("image", "build", "--network", "none", "-t", "forgetful", str(context))
-    flags = ("--name", "forgetful", *ON_M1, "--stop-grace-period", "0s")
-    scene.flota("service", "create", "-d", *flags, "forgetful", "sleep", "1d")
-    scene.run_fix((yield), VOLUME="remembered")
-
-
-def write_to_an_empty_volume(scene, name):
-    (context := scene.folder / name).mkdir()
-    (context / "Dockerfile").write_text("FROM busybox\nVOLUME /data\n")
-    scene.flota("image", "build", "--network", "none", "-t", name, str(context))
-    flags = ("--name", name, *ON_M1, "--stop-grace-period", "0s", "--update-monitor", "2s")
-    scene.flota("service", "create", *flags, name, "sh", "-c", "echo 1 >>/data/rows; sleep 1d")
-
-
-@row("image-volume-unmounted", "services", "saver", "does not fail over once its image's VOLUME /data holds files")
-def no_mount_for_an_empty_volume(scene):
-    write_to_an_empty_volume(scene, "saver")
-    scene.run_fix((yield), VOLUME="saved")
-
-
-@row("image-volume-awaited", "services", "stayer", "waits for m1, which has its files in its image's VOLUME /data")
-def files_on_an_excluded_node(scene):
-    write_to_an_empty_volume(scene, "stayer")
-    away = ("--constraint-rm", ON_M1[1], "--constraint-add", "node.hostname==w1")
-    scene.flota("service", "update", "-d", *away, "stayer")
-    scene.run_fix((yield))
+@row("volume-anonymous", "services", "forgetful", "has written to its copy of /app")
+def write_to_shipped_files(scene):
+    mount = "type=image,source=busybox,target=/app,image-writable=true"
+    scene.service("forgetful", *ON_M1, "--mount", mount, script="echo 1 >/app/rows; exec sleep 1d")
+    yield
+    scene.flota("service", "rm", "forgetful")
 
 
 @row("volume-split", "services", "gallery", "on w1 do not see the data of volume gallery on m1")

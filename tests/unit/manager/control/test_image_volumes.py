@@ -4,11 +4,16 @@ from contextlib import nullcontext
 
 import pytest
 
+from unittest.mock import AsyncMock, Mock
+from flota.admin.upgrade.image_volumes import warn_of_kept_writes
+from flota.v1.objects_pb2 import Task
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.volumes.image_volumes import WEB_ROOT
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
 from flota.manager.operations.admission.admission import Stage, admit_in_steps
 from flota.manager.operations.admission.change import Change
-from flota.manager.operations.admission.image_volumes import FilesAtRisk
+from flota.manager.operations.admission.image_volumes import FilesAtRisk, keep_digest
 from flota.manager.operations.admission.proposal import Intent, Origin, Proposal, ShownInPlan
 from flota.manager.operations.services import services
 from flota.stacks.model import StackState
@@ -21,6 +26,7 @@ from tests.unit.manager.control.users import act_as, copy, spec
 from tests.unit.manager.problems.support import found
 
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
+IMPLICIT = "volume:db.data-0123456789ab"
 NEW_IMAGE = f"db:2@{TWO}"
 NAMED = "type: TYPE_VOLUME source: 'rows' target: '/db/data'"
 ABOVE = "type: TYPE_VOLUME source: 'all' target: '/db'"
@@ -37,11 +43,12 @@ def text(image=f"db:1@{ONE}", mount="", rest="", force=0):
     return f"task {{ force_update: {force} container {{ image: '{image}' {mounts} }} }} {rest}"
 
 
-async def start(swarm, *, holds_files=True, directory=""):
+async def start(swarm, *, holds_files=True, directory="", path="/db/data", seeded=False):
     task = copy(swarm.store.tasks.get((await swarm.cluster.add_task("db", 1, "m1")).id))
-    task.status.container.kept_volumes["/db/data"] = directory or f"{task.id}/volumes/0"
+    task.status.container.kept_volumes[path] = directory or f"{task.id}/volumes/0"
     task.spec.CopyFrom(swarm.cluster.service("db").spec.task)
-    task.status.container.held_volumes.extend(["/db/data"] * holds_files)
+    task.status.container.held_volumes.extend([path] * holds_files)
+    task.status.container.seeded_volumes.extend([path] * seeded)
     await swarm.cluster.put(task)
 
 
@@ -54,11 +61,7 @@ def refused(words):
 
 
 HARMFUL = [
-    (text(NEW_IMAGE), "a new image"),
-    (text(f"db:1@{TWO}"), "a new image"),
-    (text(NEW_IMAGE, rest="lost_after { duration { seconds: 15 } }"), "a new image"),
-    (text(NEW_IMAGE, "type: TYPE_VOLUME source: 'rows' target: '/db'"), "a new image"),
-    (text(force=1, rest=START_FIRST), "start-first"),
+    (text(NEW_IMAGE, "type: TYPE_VOLUME source: 'rows' target: '/db'"), "exactly /db/data"),
     (text(rest=f"{CANARY} {NEW_SETTING}"), "a canary"),
     (text(rest=TWO_REPLICAS), "a second replica"),
     (text(mount=NAMED, rest=TWO_REPLICAS), "a second replica"),
@@ -89,6 +92,8 @@ async def test_a_change_that_loses_files_is_refused_with_both_remedies(swarm, wa
     [
         text(),
         text(force=1),
+        text(NEW_IMAGE),
+        text(force=1, rest=START_FIRST),
         text(f"db:latest@{ONE}"),
         text("db:1", force=1),
         text(rest=START_FIRST),
@@ -118,18 +123,55 @@ async def test_a_rollback_to_another_image_is_accepted(swarm):
     assert not swarm.cluster.service("db").went_back
 
 
-async def test_a_followed_image_that_is_refused_is_a_warning_with_the_remedies(swarm):
+async def test_a_followed_image_that_is_refused_is_a_problem_with_the_refusal(swarm):
     await swarm.create("", "db", text(rest="follow_image {}"))
-    await start(swarm)
-    codes = "image-volume-unmounted", "source-unreadable"
-    [advice] = await found(swarm.store, 1e10, *codes)
+    assert not await found(swarm.store, 1e10, "source-unreadable")
     service = copy(swarm.cluster.service("db"))
-    service.followed_image.error, service.followed_image.fault = "refused", SOURCE_FAULT_FILES_AT_RISK
+    service.followed_image.error, service.followed_image.fault = "has files", SOURCE_FAULT_FILES_AT_RISK
     await swarm.cluster.put(service)
-    [warning] = await found(swarm.store, 1e10, *codes)
-    assert "does not get the new image" in warning.text
-    assert (warning.code, warning.fix) == (advice.code, advice.fix)
-    assert warning.severity != advice.severity
+    [problem] = await found(swarm.store, 1e10, "source-unreadable")
+    assert "has files" in problem.text
+
+
+@pytest.mark.parametrize(
+    ("state", "words"), [({}, "old code.* unnamed volume"), ({"seeded": True}, ""), ({"holds_files": False}, "")]
+)
+async def test_only_unpacked_code_refuses_a_new_image_and_keeps_a_moved_tag_back(swarm, state, words):
+    stored = await swarm.create("", "db", text())
+    await start(swarm, path=WEB_ROOT, directory=IMPLICIT, **state)
+    moved, other = spec("db", text(f"db:1@{TWO}")), spec("db", text(NEW_IMAGE))
+    assert (bool(keep_digest(swarm.store, stored, moved)), keep_digest(swarm.store, stored, other)) == (bool(words), [])
+    assert moved.task.container.image == f"db:1@{ONE if words else TWO}"
+    with refused(words):
+        await update(swarm, text(NEW_IMAGE))
+
+
+async def test_a_node_of_0_11_0_takes_no_new_image(swarm):
+    node = copy(swarm.cluster.node("m1"))
+    node.description.engine.version = "0.11.0"
+    await swarm.cluster.put(node)
+    await swarm.create("", "db", text())
+    await start(swarm)
+    with refused("are upgraded"):
+        await update(swarm, text(NEW_IMAGE))
+
+
+@pytest.mark.parametrize(("directory", "words"), [(IMPLICIT, ""), ("", "a second replica")])
+async def test_a_cache_gets_a_second_replica_if_its_files_stay_in_a_volume(swarm, directory, words):
+    await swarm.create("", "db", text())
+    await start(swarm, directory=directory)
+    with refused(words):
+        await update(swarm, text(rest=f"{TWO_REPLICAS} lost_after {{ duration {{ seconds: 15 }} }}"))
+
+
+@pytest.mark.parametrize(("directory", "force", "words"), [(IMPLICIT, 1, ""), ("", 1, "delete"), (IMPLICIT, 0, "needs")])
+async def test_a_renewal_replaces_the_task_and_deletes_nothing(swarm, directory, force, words):
+    await swarm.create("", "db", text())
+    await start(swarm, directory=directory)
+    wanted = spec("db", text(force=force, rest="replicated { replicas: 0 }"))
+    with pytest.raises(FailedPrecondition, match=words) if words else nullcontext():
+        await swarm.do("", services.update_service, "db", wanted, None, Origin(renews_volumes=True))
+    assert swarm.cluster.service("db").volume_renewals == (not words)
 
 
 @pytest.mark.parametrize(
@@ -158,16 +200,8 @@ async def test_a_rollback_may_remove_the_mount_that_has_received_the_files(swarm
     assert not swarm.cluster.service("db").spec.task.container.mounts
 
 
-@pytest.mark.parametrize("stack", ["", "shop"])
-async def test_the_advice_for_a_service_of_a_stack_is_a_line_of_its_file(swarm, stack):
-    await swarm.create("", "db", text(), stack)
-    await start(swarm)
-    [advice] = await found(swarm.store, 1e10, "image-volume-unmounted")
-    assert ("volumes: [NAME:/db/data]" in advice.fix, "--mount-add" in advice.fix) == (bool(stack), not stack)
-
-
 @pytest.mark.parametrize("holds_files", [True, False])
-async def test_start_first_is_not_advised_where_it_is_refused(swarm, holds_files):
+async def test_start_first_is_not_advised_where_it_has_no_effect(swarm, holds_files):
     service = await swarm.create("", "db", text(rest=ROUTE))
     await start(swarm, holds_files=holds_files)
     [finding] = interruptions.of_move(swarm.store, service)
@@ -212,3 +246,16 @@ async def test_drift_is_not_undone_if_that_loses_files(swarm, after, words, hold
         pytest.raises(ShownInPlan, match=words) if holds_files else nullcontext(),
     ):
         await admit_in_steps(Stage.PLAN, Proposal(await op.trial(), op, origin, [Change(before, after)], plan=plan))
+
+
+async def test_the_check_before_an_upgrade_names_a_volume_whose_writes_will_be_kept(capsys):
+    specs = {"one": text(), "two": text(rest=TWO_REPLICAS), "unnamed": text(mount=UNNAMED)}
+    listed = [Service(id=name, spec=spec(name, given)) for name, given in specs.items()]
+    status = {"container": {"unmounted_volumes": ["/db/data", "/tmp"]}}
+    tasks = [Task(service_id=name, slot=1, desired_state="TASK_STATE_RUNNING", status=status) for name in specs]
+    control = Mock(
+        ListServices=AsyncMock(return_value=Mock(services=listed)), ListTasks=AsyncMock(return_value=Mock(tasks=tasks))
+    )
+    await warn_of_kept_writes(Mock(control=control))
+    [line] = capsys.readouterr().err.splitlines()
+    assert ("service one " in line, "`volumes: [/db/data]`" in line) == (True, True)

@@ -310,7 +310,6 @@ TESTED_ELSEWHERE = {
     "deploy-stalled": _STALLS,
     "docker-second-writer": "unit/worker/volumes/test_docker_writers.py::"
     "test_the_same_folder_is_critical_and_a_part_of_it_is_advice",
-    "image-volume-awaited": "simulation/orchestration/test_image_volumes.py::test_it_fails_over_without_files",
     "image-on-one-node": "simulation/orchestration/test_second_copies.py::"
     "test_an_image_is_not_reported_while_its_second_copy_is_on_its_way",
     "image-transfer-stalled": f"{_NODES}::test_a_download_that_trickles_is_not_stalled",

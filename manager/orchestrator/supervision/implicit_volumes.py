@@ -1,0 +1,81 @@
+"""Records the written implicit volumes of a single replica in its service and its tasks. Pure.
+
+The status of the task that started last is the source (homes/placement/image_volumes.py). With the record, homes,
+moves, copies and failovers treat these volumes like named ones. No task is replaced for it.
+"""
+
+import copy
+from collections.abc import Iterator, Sequence
+
+from flota.manager.homes.placement import image_volumes
+from flota.manager.operations.changes import Group
+from flota.manager.orchestrator.model.decisions import World
+from flota.manager.orchestrator.supervision.slots import drop
+from flota.specs import features
+from flota.specs.rollout.lifecycle import was_assigned
+from flota.specs.task_states import is_replica, is_terminal
+from flota.specs.volumes.image_volumes import ending_volumes
+from flota.specs.volumes.implicit import are_caches, implicit_mounts
+from flota.specs.volumes.kept_files import NAMED
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.types_pb2 import TaskState
+
+
+def follow(service: Service, tasks: Sequence[Task], world: World) -> list[Group]:
+    """Return the writes that bring the record up to date. They precede all other decisions about the service."""
+    has_volumes = (
+        any(one.status.container.kept_volumes or ending_volumes(one.status.container) for one in tasks)
+        if image_volumes.is_covered(service)
+        else False
+    )
+    if not (has_volumes or service.implicit_volumes) or not features.supports(world.cluster, features.IMPLICIT_VOLUMES):
+        return []
+    changed = copy.deepcopy(service)
+    changed.ClearField("implicit_volumes")
+    changed.implicit_volumes.update(image_volumes.written_volumes(service, world.tables))
+    replicas = [one for one in tasks if is_replica(one) and one.desired_state != TaskState.TASK_STATE_REMOVE]
+    holder = image_volumes.holder_of(service, world.tables)
+    writes: list[Service | Task] = [changed] if changed != service else []
+    writes += _amended(changed, replicas, holder)
+    if writes:
+        return [Group(service.id, update=[*writes])]
+    stale = [one for one in replicas if holder is not None and _would_lack_files(one, service, holder)]
+    why = "its predecessor has written files that it would lack"
+    return drop(service, stale, TaskState.TASK_STATE_SHUTDOWN, world, why)
+
+
+def _amended(service: Service, replicas: Sequence[Task], holder: Task | None) -> Iterator[Task]:
+    mounts = implicit_mounts(service)
+    for task in replicas:
+        changed = copy.deepcopy(task)
+        left = changed.inherited_volumes
+        if not was_assigned(task) and not is_terminal(task) and service.implicit_volumes:
+            left.directories.update({path: NAMED + name for path, name in service.implicit_volumes.items()})
+            left.held[:] = sorted({*left.held, *service.implicit_volumes})
+            left.may_start_empty |= are_caches(service.spec)
+        directories = task.status.container.kept_volumes or left.directories
+        if not is_terminal(task) or task is holder:
+            del changed.implicit_mounts[:]
+            changed.implicit_mounts.extend(one for one in mounts if directories.get(one.target) == NAMED + one.source)
+        if task is holder and _may_carry_over(task, replicas):
+            left.makes_volumes = True
+        if changed != task:
+            yield changed
+
+
+def _may_carry_over(holder: Task, replicas: Sequence[Task]) -> bool:
+    """Whether the node may rename the task's directories, as no other task is about to mount them by their paths."""
+    others = (one for one in replicas if one is not holder and not is_terminal(one))
+    return not is_terminal(holder) and all(one.inherited_volumes.makes_volumes for one in others)
+
+
+def _would_lack_files(task: Task, service: Service, holder: Task) -> bool:
+    """Whether a waiting task was placed before the first write. Redis first writes while it stops."""
+    is_waiting = task.desired_state == TaskState.TASK_STATE_READY and was_assigned(task) and not is_terminal(task)
+    if not is_waiting or task.status.container.kept_volumes:
+        return False
+    left = task.inherited_volumes
+    return any(
+        one.target not in left.directories or (one.target not in left.held and task.node_id != holder.node_id)
+        for one in implicit_mounts(service)
+    )

@@ -1,0 +1,276 @@
+"""Implicit volumes, with the real moves, copies and volumes of world.py. Each image has an empty VOLUME at /data."""
+
+import asyncio
+import copy
+import shutil
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from flota.manager.access.owners import caller_of
+from flota.manager.operations import Operations
+from flota.manager.operations.admission.proposal import Origin
+from flota.manager.operations.services import services
+from flota.specs.syntax.mounts import parse_mount
+from flota.specs.volumes.implicit import labels_for
+from flota.specs.volumes.kept_files import NAMED
+from flota.v1.types_pb2 import Mount, UpdateConfig
+from flota.v1.users_pb2 import Owner
+from flota.worker.images.config import ImageConfig
+from flota.worker.runtime.filesystem.rootfs import container_paths
+from flota.worker.runtime.storage import image_volumes
+from flota.worker.runtime.storage.kept_files import KeptFiles
+from tests.simulation.orchestration.homes import DRAIN, set_swarm
+from tests.simulation.scenes import in_scene
+from tests.simulation.volumes import world as with_disks
+from tests.simulation.volumes.stories import deploy
+
+pytestmark = pytest.mark.slow
+
+
+class Kernel(with_disks.Kernel):
+    """Takes the steps of `Maker` that concern VOLUMEs."""
+
+    def __init__(self, machine):
+        super().__init__(machine)
+        self.image = ImageConfig(volumes=("/data",))
+
+    @property
+    def places(self):
+        return image_volumes.Places(self._machine.disk / "tasks", self._machine.volumes.directory)
+
+    @property
+    def _kept(self):
+        return KeptFiles(SimpleNamespace(states=self.places.states), self._machine.volumes, asyncio.to_thread)
+
+    async def create(self, container):
+        task, volumes, disk = container.task, self._machine.volumes, self._machine.disk
+        paths = container_paths(disk / "run", self.places.states, disk, container.id)
+        (paths.rootfs / "data").mkdir(parents=True, exist_ok=True)
+        for path, directory in list(task.inherited_volumes.directories.items()):
+            task.inherited_volumes.directories[path] = await self.carry_over(task, path, directory)
+        image_volumes.choose(container, paths, self.places)
+        await super().create(container)
+        for path, directory in container.image_volumes.kept.items():
+            if directory.startswith(NAMED):
+                mount = Mount(source=directory.removeprefix(NAMED), volume_labels=labels_for(task, path))
+                await volumes.hold(container.id, mount)
+                await volumes.check_storage(mount)
+            self.places.data(directory).mkdir(parents=True, exist_ok=True)
+
+    async def remove(self, container_id, **keep):
+        await super().remove(container_id, **keep)
+        if not keep.get("keep_log"):
+            shutil.rmtree(self.places.states / container_id, ignore_errors=True)
+
+    def holds_files(self, directory):
+        return self._kept.holds_files(directory)
+
+    async def carry_over(self, task, path, directory):
+        return await self._kept.carry_over(task, path, directory)
+
+    async def remove_if_unwritten(self, volume):
+        await self._kept.remove_if_unwritten(volume)
+
+    async def fill_volume(self, volume, directory):
+        for file in self.places.data(directory).glob("*"):
+            shutil.copy(file, self.places.data(volume))
+
+
+class Machine(with_disks.Machine):
+    kernel_kind = Kernel
+
+
+class World(with_disks.World):
+    machine_kind = Machine
+    db: str
+
+    @property
+    def home(self):
+        [program] = self.programs(self.db)
+        return program.machine
+
+    @property
+    def rows(self):
+        [program] = self.programs(self.db)
+        directory = self.store.tasks.get(program.task.id).status.container.kept_volumes["/data"]
+        return program.machine.kernel.places.data(directory) / "rows"
+
+    @property
+    def volumes(self):
+        return sorted(one.name for machine in self.machines for one in machine.volumes.all())
+
+    async def write(self, text="1\n"):
+        self.rows.write_text(text)
+        await asyncio.sleep(3)
+
+    async def edit(self, change, **origin):
+        spec = copy.deepcopy(self.store.services.get(self.db).spec)
+        change(spec)
+        with Operations(self.store, self.clock, self.rng).begin(caller_of(Owner(), "")) as op:
+            await op.commit(lambda tx: services.update_service(tx, op, self.db, spec, origin=Origin(**origin)))
+        await asyncio.sleep(30)
+
+    async def drain(self):
+        await self.set_availability((home := self.home).id, DRAIN)
+        await asyncio.sleep(40)
+        assert self.home is not home
+
+    async def set_level(self, level):
+        def write(tx):
+            cluster = copy.deepcopy(tx.cluster)
+            cluster.feature_level = level
+            tx.update(cluster)
+
+        await self.store.update(write)
+
+
+def story(*mounts, level=14):
+    @asynccontextmanager
+    async def scene():
+        async with World(1).alive(3) as world:
+            await set_swarm(world)
+            await world.set_level(level)
+            world.db = await deploy(world, "db", mounts)
+            await asyncio.sleep(8)
+            yield (world,)
+
+    return in_scene(scene, provided=1)
+
+
+def force(spec):
+    spec.task.force_update += 1
+
+
+def new_image(spec):
+    spec.task.container.image = "app:2"
+
+
+def start_first(spec):
+    spec.update.order = UpdateConfig.ORDER_START_FIRST
+
+
+@story()
+async def test_the_files_outlast_every_change_and_the_service(world):
+    await world.write()
+    [name] = world.volumes
+    world.home.kernel.end(world.programs(world.db)[0].task.id, 1)
+    await asyncio.sleep(20)
+    await world.edit(lambda spec: (new_image(spec), start_first(spec)))
+    *_, before, after = world.runs(world.db)
+    assert (after.task.spec.container.image, before.ended <= after.started) == ("app:2", True)
+    await world.roll_back(world.db)
+    await asyncio.sleep(30)
+    await world.edit(lambda spec: setattr(spec.replicated, "replicas", 0))
+    await world.edit(lambda spec: setattr(spec.replicated, "replicas", 1))
+    await world.drain()
+    assert (world.rows.read_text(), world.rows.parts[-3]) == ("1\n", name)
+    assert not world.store.services.get(world.db).spec.task.container.mounts
+    rows = world.rows
+    await world.remove(world.db)
+    await asyncio.sleep(30)
+    world.db = await deploy(world, "db", [])
+    await asyncio.sleep(8)
+    assert (rows.exists(), world.rows.exists()) == (True, False)
+
+
+@story()
+async def test_a_volume_that_was_never_written_ties_nothing_and_goes(world):
+    await world.edit(lambda spec: (force(spec), start_first(spec)))
+    *_, before, after = world.runs(world.db)
+    assert after.started < before.ended
+    await world.drain()
+    await (home := world.home).lose_power()
+    await asyncio.sleep(60)
+    assert world.home is not home
+    home.boot()
+    await world.remove(world.db)
+    await asyncio.sleep(60)
+    assert not world.volumes
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+@story()
+async def test_the_first_write_may_come_while_the_task_stops(world, is_drained):
+    rows, kernel = world.rows, world.home.kernel
+    end, [program] = kernel.end, world.programs(world.db)
+
+    def save_and_end(task_id, code):
+        if task_id == program.task.id and program.ended is None:
+            rows.write_text("1\n")
+        end(task_id, code)
+
+    kernel.end = save_and_end
+    await (world.drain() if is_drained else world.edit(new_image))
+    assert world.rows.read_text() == "1\n"
+
+
+@story()
+async def test_it_waits_for_a_lost_node_unless_it_is_a_cache(world):
+    await world.write()
+    home, rows = world.home, world.rows
+    await home.lose_power()
+    await asyncio.sleep(120)
+    assert not world.programs(world.db)
+    home.boot()
+    await asyncio.sleep(40)
+    assert world.rows == rows
+    await home.lose_power()
+    await asyncio.sleep(40)
+    await world.edit(lambda spec: setattr(spec.lost_after.duration, "seconds", 15))
+    assert world.home is not home
+    assert (world.rows.exists(), rows.exists()) == (False, True)
+    assert world.rows.parts[-3] != rows.parts[-3]
+
+
+@story("source=data,copies=2,every=2s,on-loss=copy,lease=5s")
+async def test_it_fails_over_with_the_copies_of_its_service(world):
+    await world.write()
+    await asyncio.sleep(20)
+    await (home := world.home).lose_power()
+    await asyncio.sleep(60)
+    assert world.home is not home
+    assert world.rows.read_text() == "1\n"
+
+
+@story()
+async def test_a_renewal_starts_empty_once_and_keeps_the_former_volume(world):
+    await world.write()
+    former = world.rows
+    await world.edit(force, renews_volumes=True)
+    assert (world.rows.exists(), former.exists()) == (False, True)
+    await world.write("2\n")
+    await world.edit(force)
+    await world.drain()
+    assert (world.rows.read_text(), former.read_text()) == ("2\n", "1\n")
+
+
+@story()
+async def test_a_named_volume_receives_the_files_and_moves_also_after_a_rollback(world):
+    await world.write()
+    world.promises.started = world.promises.programs.append
+    await world.edit(lambda spec: spec.task.container.mounts.append(parse_mount("source=rows,target=/data")))
+    assert (world.rows.parts[-3], world.rows.read_text()) == ("rows", "1\n")
+    assert not world.store.services.get(world.db).implicit_volumes
+    await world.write("2\n")
+    await world.roll_back(world.db)
+    await asyncio.sleep(30)
+    await world.drain()
+    assert (world.rows.parts[-3], world.rows.read_text()) == ("rows", "2\n")
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@story(level=13)
+async def test_a_directory_of_0_11_0_becomes_a_volume_without_a_restart(world, is_stopped):
+    await world.write()
+    await world.edit(force)
+    assert not world.volumes
+    await world.edit(lambda spec: setattr(spec, "stopped", is_stopped))
+    await world.set_level(14)
+    await asyncio.sleep(30)
+    if is_stopped:
+        await world.edit(lambda spec: setattr(spec, "stopped", False))
+    assert (len(world.volumes), len(world.runs(world.db))) == (1, 2 + is_stopped)
+    await world.drain()
+    assert world.rows.read_text() == "1\n"

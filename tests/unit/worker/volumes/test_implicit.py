@@ -1,0 +1,181 @@
+"""The image's files in an implicit volume, and the rename that makes one of a task's directory."""
+
+import errno
+import itertools
+import os
+from contextlib import chdir, suppress
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from flota.base.files.descriptors import Closing
+from flota.specs.volumes.implicit import IMPLICIT
+from flota.specs.volumes.kept_names import original_of
+from flota.v1.types_pb2 import Driver
+from flota.worker.volumes import implicit, refresh
+from flota.worker.volumes.refresh import ASIDE, LIST, Mode
+from flota.worker.volumes.store import VolumeInUse, Volumes
+
+ONE = {"same": "1", "code/app": "1", "conf": "1", "both": "1", "old": "1", "edited": "1", "shape": "1"}
+TWO = {"same": "1", "code/app": "2", "conf": "1", "both": "2", "new/file": "2", "shape/inner": "2"}
+WRITES = {"conf": "mine", "both": "my own", "edited": "my edit", "code/upload": "photo"}
+MERGED = TWO | {"conf": "mine", "edited": "my edit", "code/upload": "photo"}
+
+
+@pytest.fixture(autouse=True)
+def without_syncs(monkeypatch):
+    monkeypatch.setattr(refresh, "sync_file_system", lambda descriptor: None)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+
+
+def write(top, files):
+    top.mkdir(parents=True, exist_ok=True)
+    for name, text in files.items():
+        (top / name).parent.mkdir(parents=True, exist_ok=True)
+        (top / name).write_text(text)
+    return top
+
+
+def read(top):
+    found = {str(file.relative_to(top)): file for file in top.rglob("*") if file.is_file()}
+    return {name: file.read_text() for name, file in found.items() if not name.startswith(".flota-")}
+
+
+def update(data, files, settings="", mode=Mode.REPLACE, mount_points=()):
+    content = data.parent / f"image-{id(files)}"
+    if not content.exists():
+        write(content, files)
+    with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
+        refresh.refresh(mode, opened, content.name, settings, mount_points)
+
+
+def used(top):
+    update(data := write(top / "data", {}), ONE)
+    assert not implicit.has_writes(data)
+    assert implicit.has_writes(write(data, WRITES))
+    return data
+
+
+def test_a_new_image_replaces_its_files_and_keeps_the_rest(tmp_path):
+    update(data := used(tmp_path), TWO)
+    assert (read(data), read(data / ASIDE)) == (MERGED, {"both": "my own"})
+
+
+def test_changed_settings_restore_the_files_of_the_image(tmp_path):
+    update(data := used(tmp_path), ONE)
+    assert read(data) == ONE | WRITES
+    update(data, ONE, "other")
+    assert read(data) == ONE | {"code/upload": "photo"}
+    assert read(data / ASIDE) == {"conf": "mine", "both": "my own", "edited": "my edit"}
+
+
+def test_a_new_image_is_no_write(tmp_path):
+    update(data := write(tmp_path / "data", {}), ONE)
+    update(data, TWO)
+    assert (read(data), implicit.has_writes(data)) == (TWO, False)
+
+
+@pytest.mark.parametrize("next_image", [ONE, TWO])
+def test_a_failure_at_any_step_loses_no_file_and_mixes_no_versions(tmp_path, next_image):
+    for step in itertools.count():
+        data, calls = used(tmp_path / str(step)), itertools.count()
+
+        def failing(function, step=step, calls=calls):
+            def call(*arguments, **keywords):
+                if next(calls) == step:
+                    raise OSError(errno.ENOSPC, "full")
+                return function(*arguments, **keywords)
+
+            return call
+
+        write(data.parent / f"image-{id(TWO)}", TWO)
+        names = ("rename", "unlink", "mkdir", "ftruncate")
+        with suppress(OSError), patch.multiple(os, **{name: failing(getattr(os, name)) for name in names}):
+            update(data, TWO)
+        update(data, next_image)
+        found = read(data)
+        assert set(WRITES.values()) <= {*found.values(), *read(data / ASIDE).values()}
+        assert {name: text for name, text in found.items() if name not in WRITES} == {
+            name: text for name, text in next_image.items() if name not in WRITES
+        }
+        if next(calls) <= step:
+            break
+    assert step > 10
+
+
+def test_mount_points_stay_and_links_are_not_followed(tmp_path):
+    data = used(tmp_path)
+    (data / "code").rename(data / "elsewhere")
+    (data / "code").symlink_to("elsewhere")
+    update(data, TWO, mount_points=["both", "new"])
+    found = read(data)
+    assert (found["both"], found["elsewhere/app"], found["code/app"], "new/file" in found) == (
+        "my own",
+        "1",
+        "2",
+        False,
+    )
+
+
+def test_only_new_programs_arrive_beside_the_former_task(tmp_path):
+    data = used(tmp_path)
+    for name in ("new/file", "code/app"):
+        (write(tmp_path / f"image-{id(TWO)}", TWO) / name).chmod(0o755)
+    update(data, TWO, mode=Mode.ADD_PROGRAMS)
+    assert read(data) == ONE | WRITES | {"new/file": "2"}
+    update(data, ONE)
+    assert read(data) == ONE | WRITES
+
+
+@pytest.mark.parametrize("text", ["", "[]", '["", "", {"a": 1}]', '["", "", []]'])
+def test_a_damaged_list_deletes_nothing(tmp_path, text):
+    ((data := used(tmp_path)) / LIST).write_text(text)
+    update(data, TWO)
+    assert set(WRITES.values()) <= {*read(data).values(), *read(data / ASIDE).values()}
+
+
+async def test_replaced_files_become_a_volume(tmp_path):
+    volumes = Volumes(tmp_path / "volumes")
+    await volumes.create("db.data", Driver(), {})
+    write(volumes.mountpoint("db.data") / ASIDE, {"conf": "mine"})
+    for _ in range(2):
+        await implicit.keep_replaced_files(volumes, "db.data")
+    _, kept = volumes.all()
+    assert (original_of(kept.name), read(volumes.mountpoint(kept.name))) == ("db.data", {"conf": "mine"})
+
+
+async def test_an_interrupted_carry_over_is_completed(tmp_path):
+    volumes, data = Volumes(tmp_path / "volumes"), write(tmp_path / "tasks/t1/_data", {"rows": "1"})
+    inode, rename = data.stat().st_ino, Path.rename
+
+    def fail(source, target):
+        if source == data:
+            raise OSError(errno.ENOSPC, "full")
+        return rename(source, target)
+
+    with patch.object(Path, "rename", fail), pytest.raises(OSError, match="full"):
+        await implicit.carry_over(volumes, data, "db.data", {}, "t1")
+    assert read(data) == {"rows": "1"}
+    for user in ("t1", "t2"):
+        assert await implicit.carry_over(volumes, data, "db.data", {}, user)
+    assert (volumes.mountpoint("db.data").stat().st_ino, volumes.users("db.data")) == (inode, {"t1", "t2"})
+    assert not await implicit.carry_over(volumes, data, "db.other", {}, "t3")
+
+
+async def test_a_directory_on_another_disk_stays(tmp_path):
+    volumes, data = Volumes(tmp_path / "volumes"), write(tmp_path / "tasks/t1/_data", {"rows": "1"})
+    with patch.object(Path, "rename", side_effect=OSError(errno.EXDEV, "other disk")):
+        assert not await implicit.carry_over(volumes, data, "db.data", {}, "t1")
+    assert (read(data), volumes.all()) == ({"rows": "1"}, [])
+
+
+async def test_only_an_unused_implicit_volume_without_writes_is_removed(tmp_path):
+    volumes = Volumes(tmp_path / "volumes")
+    for name in ("empty", "written", "named", "used"):
+        await volumes.create(name, Driver(), {} if name == "named" else {IMPLICIT: "/data"}, "t1" * (name == "used"))
+    write(volumes.mountpoint("written"), {"rows": "1"})
+    for volume in volumes.all():
+        with suppress(VolumeInUse):
+            await implicit.remove_if_unwritten(volumes, volume.name)
+    assert [volume.name for volume in volumes.all()] == ["named", "used", "written"]

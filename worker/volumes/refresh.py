@@ -1,0 +1,237 @@
+"""Brings the image's files in an implicit volume up to date. It is a separate program that chroots into the volume.
+
+    python -m flota.worker.volumes.refresh MODE CONTENT IMAGE-ID SETTINGS MOUNT-POINTS VOLUME [USER-NAMESPACE]
+
+As with `git pull`, the files that a task has added stay. So do its changes to a file that is the same in the new image,
+unless SETTINGS has changed: an entrypoint may have filled in a variable or a secret. Before a changed file is replaced,
+it is moved into the directory ASIDE. Only files with the content of an image are ever deleted.
+
+The volume has the list of the image's files, so that it moves with them. While files are replaced, the list has the
+digests of both versions. An interrupted run is therefore completed by the next one, with any image.
+"""
+
+import hashlib
+import json
+import os
+import stat
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from enum import StrEnum
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from flota.base.files.complete_io import raise_if_disk_error
+from flota.base.files.descriptors import Closing
+from flota.worker.files.chroot import enter
+from flota.worker.images.layers.attributes import copy_attributes
+from flota.worker.volumes.copy_up import copy_file
+from flota.worker.volumes.transfer.system import sync_file_system
+
+LIST, ASIDE, NEW = ".flota-files", ".flota-fill-aside", ".flota-fill-new"
+_MAX_LIST_SIZE = 64 << 20
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+# Among an entry's digests while its file is being replaced.
+_UNSETTLED = "?"
+
+
+class Mode(StrEnum):
+    """What a run does."""
+
+    # Write the list of a volume that this image has filled.
+    NOTE = "note"
+    # Add the image's new programs, without which no container can be created. The former task may still run.
+    ADD_PROGRAMS = "add-programs"
+    REPLACE = "replace"
+
+
+class Entry(NamedTuple):
+    """A file of the image. Its size and time tell a running task's change without reading the file."""
+
+    digests: list[str]
+    size: int
+    mtime_ns: int
+
+
+class Listing(NamedTuple):
+    """The image's files in a volume, by their paths from its root. `image_id` is empty during a change."""
+
+    image_id: str
+    settings: str
+    files: dict[str, Entry]
+
+
+def read_listing(top: str | os.PathLike[str]) -> Listing:
+    """Return the volume's list. It is empty if a task has deleted or damaged it. Raises OSError."""
+    with suppress(FileNotFoundError, ValueError, TypeError, AttributeError, RecursionError):
+        if stat.S_ISREG(os.lstat(path := os.path.join(top, LIST)).st_mode):
+            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+                image_id, settings, files = json.loads(file.read(_MAX_LIST_SIZE))
+            entries = {name: Entry(list(one), int(size), int(time)) for name, (one, size, time) in files.items()}
+            return Listing(image_id, settings, entries)
+    return Listing("", "", {})
+
+
+def _write_listing(listing: Listing) -> None:
+    with open(os.open(_new_file(), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.write(json.dumps(listing).encode())
+        file.flush()
+        os.fsync(file.fileno())
+    os.rename(NEW, LIST)
+    with Closing(os.open(".", _DIRECTORY)) as top:
+        os.fsync(top)
+
+
+def _new_file() -> str:
+    with suppress(FileNotFoundError):
+        os.unlink(NEW)
+    return NEW
+
+
+def _digest(path: str, status: os.stat_result, here: int | None = None) -> str:
+    if stat.S_ISLNK(status.st_mode):
+        return "link " + os.readlink(path, dir_fd=here)
+    if not stat.S_ISREG(status.st_mode):
+        return f"type {stat.S_IFMT(status.st_mode)}"
+    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=here), "rb") as file:
+        return hashlib.file_digest(file, hashlib.sha256).hexdigest()[:32]
+
+
+def _from_top(path: str) -> list[str]:
+    return [*map(str, reversed(PurePosixPath(path).parents[:-1])), path]
+
+
+def _status(path: str) -> os.stat_result | None:
+    """Return the status of a file in the volume, without following any symbolic link."""
+    with suppress(FileNotFoundError):
+        if all(stat.S_ISDIR(os.lstat(parent).st_mode) for parent in _from_top(path)[:-1]):
+            return os.lstat(path)
+    return None
+
+
+def _present(path: str) -> str:
+    return _digest(path, status) if (status := _status(path)) is not None else ""
+
+
+def _walk(content: int) -> Iterator[tuple[str, os.stat_result]]:
+    for folder, inner, files, here in os.fwalk(".", onerror=raise_if_disk_error, dir_fd=content):
+        for name in [*inner, *files]:
+            if (path := f"{folder}/{name}".removeprefix("./")) != LIST:
+                yield path, os.lstat(name, dir_fd=here)
+
+
+def _set_aside(path: str) -> None:
+    """Move a file or directory below ASIDE. Nothing there is overwritten."""
+    target = ASIDE
+    for part in PurePosixPath(path).parts:
+        while (status := _status(target)) is not None and not stat.S_ISDIR(status.st_mode):
+            target += "~"
+        if status is None:
+            os.mkdir(target, 0o755)
+        target += f"/{part}"
+    while _status(target) is not None:
+        target += "~"
+    os.rename(path, target)
+
+
+def _make_directories(paths: Sequence[str], content: int) -> None:
+    for path in paths:
+        if (status := _status(path)) is not None and stat.S_ISDIR(status.st_mode):
+            continue
+        if status is not None:
+            _set_aside(path)
+        # It gets its name only with its owner and mode.
+        made = f"{NEW}-folder"
+        with suppress(FileExistsError):
+            os.mkdir(made, 0o700)
+        with Closing(os.open(path, _DIRECTORY, dir_fd=content)) as source, Closing(os.open(made, _DIRECTORY)) as target:
+            copy_attributes(source, target)
+        os.rename(made, path)
+
+
+def _put(path: str, content: int, known: Sequence[str], wanted: str) -> None:
+    """Give the volume the image's version of a file. The copy comes first, so that a full disk changes nothing."""
+    if (present := _present(path)) == wanted:
+        return
+    copy_file(path, content, os.lstat(path, dir_fd=content), _new_file())
+    _make_directories(_from_top(path)[:-1], content)
+    if present and present not in known:
+        _set_aside(path)
+    os.rename(NEW, path)
+
+
+def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points: Sequence[str]) -> None:
+    """Update the working directory from the directory with the descriptor `content`. Raises OSError.
+
+    A mount point is left alone, because replacing it would detach the new container's mount.
+    """
+
+    def is_free(path: str) -> bool:
+        return not any(f"{path}/".startswith(f"{one}/") or one.startswith(f"{path}/") for one in mount_points)
+
+    old = read_listing(".")
+    found = {path: status for path, status in _walk(content) if is_free(path)}
+    if mode is Mode.ADD_PROGRAMS:
+        found = {path: status for path, status in found.items() if _is_new_program(path, status, old)}
+    new = {
+        path: Entry([_digest(path, status, content)], status.st_size, status.st_mtime_ns)
+        for path, status in found.items()
+        if not stat.S_ISDIR(status.st_mode)
+    }
+    if mode is Mode.NOTE:
+        _write_listing(Listing(image_id, settings, new))
+        return
+    stale = [
+        path
+        for path, entry in new.items()
+        if path not in old.files
+        or old.files[path].digests != entry.digests
+        or (settings != old.settings and _present(path) != entry.digests[0])
+    ]
+    known = {path: old.files[path].digests if path in old.files else [] for path in stale}
+    gone = [path for path in old.files if path not in new and is_free(path)] if mode is Mode.REPLACE else []
+    unsettled = {path: new[path]._replace(digests=[*{*known[path], *new[path].digests, _UNSETTLED}]) for path in stale}
+    unsettled |= {path: old.files[path]._replace(digests=[*{*old.files[path].digests, _UNSETTLED}]) for path in gone}
+    if unsettled:
+        _write_listing(Listing("", old.settings, old.files | unsettled))
+    for path in gone:
+        if _present(path) in old.files[path].digests:
+            os.unlink(path)
+    for path in stale:
+        _put(path, content, known[path], new[path].digests[0])
+    if mode is Mode.REPLACE:
+        _finish(content, found, Listing(image_id, settings, new), old, stale)
+
+
+def _is_new_program(path: str, status: os.stat_result, old: Listing) -> bool:
+    if stat.S_ISDIR(status.st_mode) or not status.st_mode & 0o111 or path in old.files or _status(path) is not None:
+        return False
+    return all((one := _status(parent)) is None or stat.S_ISDIR(one.st_mode) for parent in _from_top(path)[:-1])
+
+
+def _finish(content: int, found: dict[str, os.stat_result], new: Listing, old: Listing, stale: Sequence[str]) -> None:
+    """Create the image's empty directories, and write the final list once the files are on the disk."""
+    for path in (path for path, status in found.items() if stat.S_ISDIR(status.st_mode)):
+        parents = map(_status, _from_top(path)[:-1])
+        if _status(path) is None and all(one is None or stat.S_ISDIR(one.st_mode) for one in parents):
+            _make_directories(_from_top(path), content)
+    files = new.files | {path: old.files[path] for path in new.files.keys() - set(stale)}
+    for path in stale:
+        status = os.lstat(path)
+        files[path] = files[path]._replace(size=status.st_size, mtime_ns=status.st_mtime_ns)
+    if stale:
+        with Closing(os.open(".", _DIRECTORY)) as top:
+            sync_file_system(top)
+    _write_listing(new._replace(files=files))
+
+
+if __name__ == "__main__":
+    try:
+        opened = os.open(sys.argv[2], _DIRECTORY)
+        os.umask(0)
+        enter(*sys.argv[6:])
+        os.chdir("/")
+        refresh(Mode(sys.argv[1]), opened, sys.argv[3], sys.argv[4], json.loads(sys.argv[5]))
+    except OSError as failure:
+        print(failure, file=sys.stderr)
+        sys.exit(1)
