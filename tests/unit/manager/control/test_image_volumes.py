@@ -1,14 +1,11 @@
 """The updates that are refused while a single replica has files in its image's VOLUME."""
 
 from contextlib import nullcontext
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from unittest.mock import AsyncMock, Mock
 from flota.admin.upgrade.image_volumes import warn_of_kept_writes
-from flota.v1.objects_pb2 import Task
-from flota.rpc.errors import FailedPrecondition
-from flota.specs.volumes.image_volumes import WEB_ROOT
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
 from flota.manager.operations.admission.admission import Stage, admit_in_steps
@@ -16,10 +13,12 @@ from flota.manager.operations.admission.change import Change
 from flota.manager.operations.admission.image_volumes import FilesAtRisk, keep_digest
 from flota.manager.operations.admission.proposal import Intent, Origin, Proposal, ShownInPlan
 from flota.manager.operations.services import services
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.volumes.image_volumes import WEB_ROOT
 from flota.stacks.model import StackState
 from flota.stacks.plan import DeployPlan
 from flota.stacks.translation.names import IMAGE
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import SOURCE_FAULT_FILES_AT_RISK
 from flota.v1.stack_pb2 import DeployInput
 from tests.unit.manager.control.users import act_as, copy, spec
@@ -164,7 +163,9 @@ async def test_a_cache_gets_a_second_replica_if_its_files_stay_in_a_volume(swarm
         await update(swarm, text(rest=f"{TWO_REPLICAS} lost_after {{ duration {{ seconds: 15 }} }}"))
 
 
-@pytest.mark.parametrize(("directory", "force", "words"), [(IMPLICIT, 1, ""), ("", 1, "delete"), (IMPLICIT, 0, "needs")])
+@pytest.mark.parametrize(
+    ("directory", "force", "words"), [(IMPLICIT, 1, ""), ("", 1, "delete"), (IMPLICIT, 0, "needs")]
+)
 async def test_a_renewal_replaces_the_task_and_deletes_nothing(swarm, directory, force, words):
     await swarm.create("", "db", text())
     await start(swarm, directory=directory)
