@@ -110,12 +110,12 @@ class KeptVolumes:
         inherited = (path for path in left.held if left.directories.get(path) == kept.get(path))
         written = {path for path in (*status.held_volumes, *inherited) if kept.get(path, "").startswith(NAMED)}
 
-        def look() -> tuple[list[str], list[str]]:
+        def search() -> tuple[list[str], list[str]]:
             # A mounted volume is not searched, as it may be on a server that hangs.
             own = [path for path in sorted(kept) if not mount_at(path, mounts)]
             empty = [path for path in own if path not in written and not self._files.holds_files(kept[path])]
             return sorted(kept.keys() - empty), [path for path in own if self._files.has_image_files(kept[path])]
 
         if kept:
-            held, seeded = await asyncio.to_thread(look)
+            held, seeded = await asyncio.to_thread(search)
             self._status.observe_volumes(kept, held, image_id, seeded)

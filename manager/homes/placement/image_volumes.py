@@ -1,7 +1,8 @@
 """Keeps a single replica with the files that it has written to a VOLUME of its image. Pure.
 
 The service's *holder* is the task that started last. Its status names the directories, and which of them hold files.
-A directory belongs to the task that created it, and exists for as long as that task is stored.
+Those are implicit volumes, which orchestrator/supervision/implicit_volumes.py records for the rules of all volumes.
+Under release 0.11.0, a directory belongs to the task that created it, and exists for as long as that task is stored.
 """
 
 import copy
@@ -15,10 +16,11 @@ from flota.specs.rollout.lifecycle import has_passed_trial, is_desired_to_run, i
 from flota.specs.rollout.updates import is_rolling_back
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another, is_job
+from flota.specs.services.task_templates import expand
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_replica, is_terminal
 from flota.specs.volumes.image_volumes import ending_volumes, is_disposable, mount_at
-from flota.specs.volumes.implicit import are_caches
+from flota.specs.volumes.implicit import are_caches, service_of_implicit
 from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import InheritedVolumes, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
@@ -67,9 +69,11 @@ def _is_saved(path: str, task: Task) -> bool:
 
 def written_volumes(service: Service, tables: ReadTables) -> dict[str, str]:
     """Return by path the written volumes that the next task needs, and that its spec does not mount there."""
-    if (holder := holder_of(service, tables)) is None:
+    if not is_covered(service):
         return {}
-    left, found = inheritance(service, service.spec.task, tables), {}
+    holder, left, found = holder_of(service, tables), inheritance(service, service.spec.task, tables), {}
+    if holder is None:
+        return {path: service.implicit_volumes[path] for path in left.held}
     for path in left.held:
         directory, mount = left.directories[path], mount_at(path, service.spec.task.container.mounts)
         # A volume stays in the record until a newly mounted one has received its files.
@@ -77,7 +81,14 @@ def written_volumes(service: Service, tables: ReadTables) -> dict[str, str]:
             mount is None or not (_is_mounted(path, holder) or NAMED + mount.source == directory)
         ):
             found[path] = directory.removeprefix(NAMED)
-    return found
+    return {path: name for path, name in found.items() if _may_report(holder, name)}
+
+
+def _may_report(task: Task, name: str) -> bool:
+    """Whether the volume is the task's own, or was given to it. A node must not lead a service to another one."""
+    is_mounted = any(expand(mount.source, task, None) == name for mount in task.spec.container.mounts)
+    is_inherited = NAMED + name in task.inherited_volumes.directories.values()
+    return is_mounted or is_inherited or service_of_implicit(name) == task.service_annotations.name
 
 
 def unshared_paths(service: Service, tables: ReadTables) -> list[str]:
@@ -102,11 +113,18 @@ def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> Inherit
         holder_of(service, tables),
         InheritedVolumes(makes_volumes=makes_volumes, renewals=service.volume_renewals),
     )
+    left.may_start_empty = bool(service.implicit_volumes) and are_caches(service.spec)
+    if holder is None:
+        # The record outlasts the tasks, which a recovered swarm lacks.
+        left.held[:] = sorted(
+            path for path in service.implicit_volumes if not is_disposable(path, spec.container.mounts)
+        )
+        left.directories.update({path: NAMED + service.implicit_volumes[path] for path in left.held})
     if holder is None or not (status := holder.status.container).kept_volumes:
         return left
     is_update = is_another(holder.spec, spec) and not (service.went_back or is_rolling_back(service))
     left.image_id, left.node_id = status.image_id if is_update else "", holder.node_id
-    left.may_start_empty = may_start_empty(service) or (bool(service.implicit_volumes) and are_caches(service.spec))
+    left.may_start_empty |= may_start_empty(service)
     for path, directory in status.kept_volumes.items():
         # A rollback goes on using the named volume that has received the files. An update may unmount it.
         is_unmounted = is_update and _is_mounted(path, holder) and mount_at(path, spec.container.mounts) is None

@@ -274,3 +274,14 @@ async def test_a_directory_of_0_11_0_becomes_a_volume_without_a_restart(world, i
     assert (len(world.volumes), len(world.runs(world.db))) == (1, 2 + is_stopped)
     await world.drain()
     assert world.rows.read_text() == "1\n"
+
+
+@story()
+async def test_the_record_outlasts_the_tasks(world):
+    await world.write()
+    rows = world.rows
+    await world.edit(lambda spec: setattr(spec, "stopped", True))
+    await world.store.update(lambda tx: [tx.remove(task) for task in list(tx.tasks)])
+    await asyncio.sleep(5)
+    await world.edit(lambda spec: setattr(spec, "stopped", False))
+    assert (world.rows, rows.read_text()) == (rows, "1\n")

@@ -467,9 +467,13 @@ def test_the_copy_of_a_bind_mount_spares_what_another_node_writes_inside_it(fold
     assert [word for word in copying if word.startswith("--exclude")] == flags
 
 
-@pytest.mark.parametrize(("directory", "held"), [("1/volumes/0", True), ("1/volumes/0", False), ("volume:s_new", True)])
+@pytest.mark.parametrize(
+    ("directory", "held"),
+    [("1/volumes/0", True), ("1/volumes/0", False), ("volume:s_new", True), ("volume:s_db.rows-0123456789ab", True)],
+)
 def test_files_in_a_volume_of_the_image_are_a_refusal(directory, held):
     status = {"container": {"kept_volumes": {"/rows": directory}, "held_volumes": ["/rows"] * held}}
     task = Task(service_annotations=SERVICES[0].spec.annotations, inherited_volumes={}, status=status)
+    task.spec.container.mounts.add(source="s_new")
     refusals = [one for one in plan(tasks=[task]).refusals if "volumes: [NAME:/rows]" in one]
     assert bool(refusals) == (held and directory != "volume:s_new")

@@ -158,8 +158,8 @@ async def callers(swarm):
     for one in (of_shop("shop_web"), made.db):
         await swarm.do("ben", services.create_service, one)
     task = copy(swarm.store.tasks.get((await swarm.cluster.add_task("shop_web", 1, "m1")).id))
-    task.status.container.kept_volumes["/data"] = f"{task.id}/volumes/0"
-    task.status.container.held_volumes.append("/data")
+    task.status.container.kept_volumes["/var/www/html"] = f"{task.id}/volumes/0"
+    task.status.container.held_volumes.append("/var/www/html")
     await swarm.cluster.put(task)
     cluster = copy(swarm.store.cluster)
     cluster.users["ben"].quota.nano_cpus = 2 * 10**9
