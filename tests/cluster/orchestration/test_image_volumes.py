@@ -48,12 +48,12 @@ def test_postgresql_keeps_its_rows(make_lab: Callable[..., Lab], tmp_path: Path)
         assert sql("insert into rows values (0)") == "INSERT 0 1"
 
     m1.flota("run", "db", "sh", "-c", "[ ! -e /data/pg ]")
-    m1.flota("task", "kill", "db.1")
-    keeps_rows(1000)
     m1.flota("service", "update", "--image", "db:2", "db")
-    keeps_rows(1001)
+    keeps_rows(1000)
     assert "VERSION=2" in m1.flota("exec", "db", "env")
     m1.flota("service", "rollback", "db")
+    keeps_rows(1001)
+    m1.flota("task", "kill", "db.1")
     keeps_rows(1002)
 
     lab.kill("w1")
