@@ -37,7 +37,7 @@ from flota.specs.services.service_tasks import is_idle, is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import DEBUG_SLOTS, REPLICAS, RUN_SLOTS, is_terminal, task_name
 from flota.specs.volumes.claims import claims_of
-from flota.specs.volumes.image_volumes import mount_at
+from flota.specs.volumes.image_volumes import mount_implicit
 from flota.specs.volumes.implicit import implicit_mounts
 from flota.specs.volumes.writers import is_global, written_alone
 from flota.v1.control_pb2 import CreateDebugTaskRequest, CreateRunTaskRequest, CreateTaskResponse, ProcessOptions
@@ -84,8 +84,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
         raise FailedPrecondition(f"service {name} waits for {service.recovery_hold.reason}")
     task = _new_task(tx, op, service, RUN_SLOTS, id, request.command, keeps_volumes=request.volumes)
     if request.volumes:
-        mounts = task.spec.container.mounts
-        mounts.extend([one for one in implicit_mounts(service) if mount_at(one.target, mounts) is None])
+        mount_implicit(task, implicit_mounts(service))
     leave_image_volumes_out(task, unshared_paths(service, tx))
     task.spec.container.tty, task.spec.container.open_stdin = request.tty, request.stdin
     _apply(request.process, task.spec.container)

@@ -12,6 +12,7 @@ from pathlib import PurePosixPath
 
 from flota.specs.containers.container_settings import absolute_path
 from flota.specs.volumes.claims import claims_in, keeps_writes
+from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerStatus, Mount
 
 # Programs can do without what is there. /var/run is a link to /run.
@@ -33,6 +34,12 @@ def target_of(mount: Mount) -> str:
 def mount_at(path: str, mounts: Iterable[Mount]) -> Mount | None:
     """The mount whose target is the path."""
     return next((mount for mount in mounts if target_of(mount) == path), None)
+
+
+def mount_implicit(task: Task, implicit: Iterable[Mount]) -> None:
+    """Give a command or a restore test its service's implicit volumes, like named ones."""
+    mounts = task.spec.container.mounts
+    mounts.extend([one for one in implicit if mount_at(one.target, mounts) is None])
 
 
 def nearest_mount(path: str, mounts: Iterable[Mount]) -> Mount | None:

@@ -336,7 +336,7 @@ def volumes_backed_up_apart(view: View, service: Service) -> Findings:
     plans = [plan for plan in service.spec.backups if not plan.live]
     sets = [{one.path for one in plans if are_one_set(one, plan)} for plan in plans]
     paths = {plan.path for plan in plans}
-    if plans and len(claims_of(service).volumes.mounts) > 1 and paths not in sets:
+    if plans and len(claims_of(service.spec).volumes.mounts) > 1 and paths not in sets:
         name = service.spec.annotations.name
         text = f"the volumes at {' and '.join(sorted(paths))} of service {name} are not backed up at one point in time"
         fix = (

@@ -29,6 +29,7 @@ from flota.specs.services.task_images import for_node
 from flota.specs.services.task_templates import example_task, expand
 from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.image_volumes import mount_implicit
 from flota.v1.backups_pb2 import (
     BackupSnapshot,
     BackupStatus,
@@ -243,6 +244,8 @@ def _task_with(volume: str, service: Service, node_id: str, tables: ReadTables) 
     if task is None:
         raise FailedPrecondition(f"service {spec.annotations.name} has no slot that mounts volume {volume}")
     task.image_limits.update(service.image_limits)
+    mount_implicit(task, task.implicit_mounts)
+    task.ClearField("implicit_mounts")
     for mount in claims_of(task).volumes.mounts:
         mount.source = expand(mount.source, task, None)
     return task

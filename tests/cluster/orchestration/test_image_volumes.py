@@ -106,6 +106,9 @@ def test_a_new_image_replaces_only_its_own_files(make_lab: Callable[..., Lab], t
     first, replaced = m1.flota("volume", "ls", "--here", "-q").split()
     assert (m1.disk / "flota/volumes" / replaced / "_data/conf").read_text() == "mine\n"
 
+    m1.flota("service", "stop", "shop_web")
+    assert m1.flota("run", "--volumes", "shop_web", "cat", "/app/upload").strip() == "photo"
+    m1.flota("service", "start", "shop_web")
     m1.flota("service", "update", "--renew-anon-volumes", "shop_web")
     assert inside("ls; echo 1 >rows") == ["code", "conf", "start2"]
     until_recorded()
