@@ -170,3 +170,17 @@ def test_a_label_that_renames_a_volume_with_data_is_refused_until_its_remedy(swa
     assert (refused.status, manager(swarm).spec.annotations.labels["zone"]) == (1, "a")
     assert follow_remedy(swarm, flota, refused.err) == ["volume create --node m1 zb"]
     assert label("zone=b").status == 0
+
+
+@FLOTA
+def test_a_renamed_service_would_lack_its_implicit_volume_and_an_updated_one_keeps_it(swarm, flota, deploy):
+    deploy(db())
+    service = copy.deepcopy(swarm.cluster.service("shop_db"))
+    service.implicit_volumes["/data"] = name = "shop_db.data-0123456789ab"
+    swarm.run(swarm.cluster.put(service))
+    report(swarm, name)
+    assert deploy(db(image="db:2")).status == 0
+    refused = deploy(db(name="pg", image="db:2"), "--prune")
+    assert (refused.status, f"without the data of volume {name} at /data" in refused.err) == (1, True)
+    assert follow_remedy(swarm, flota, refused.err) == ["service rm shop_db"]
+    assert deploy(db(name="pg", image="db:2"), "--prune").status == 0
