@@ -34,6 +34,8 @@ from flota.specs.volumes.backup_rules import are_one_set
 from flota.specs.volumes.backup_syntax import DEFAULT_SWARM_BACKUP
 from flota.specs.volumes.claims import Kind, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
+from flota.specs.volumes.image_volumes import mount_at
+from flota.specs.volumes.implicit import implicit_mounts
 from flota.specs.volumes.volume_moves import is_unfinished
 from flota.specs.volumes.writers import written_alone
 from flota.v1.backups_pb2 import BackupStatus
@@ -359,6 +361,19 @@ def unprotected_volumes(view: View, service: Service) -> Findings:
             text = f"volume {volume} of service {name} has neither a copy nor a backup"
             plan = join_fields([f"path={mount.target}", "to=TARGET", "schedule=@daily"])
             fix = f"flota service update --backup-add {shell_words(plan, name)}"
+            yield UNPROTECTED.problem(service, text, fix, part=mount.target)
+
+
+@each_service
+def unprotected_implicit_volumes(view: View, service: Service) -> Findings:
+    name, mounts = service.spec.annotations.name, service.spec.task.container.mounts
+    for mount in implicit_mounts(service):
+        if not is_copied(mount) and mount_at(mount.target, mounts) is None:
+            text = f"implicit volume {mount.source} of service {name} has neither a copy nor a backup"
+            fix = (
+                f"for data, mount a named volume at {mount.target}, which receives the files; "
+                "for a cache, which may start empty on another node: "
+            ) + offer(f"flota service update --lost-after 15s {shell_words(name)}")
             yield UNPROTECTED.problem(service, text, fix, part=mount.target)
 
 

@@ -25,6 +25,7 @@ from tests.simulation.orchestration.homes import DRAIN, set_swarm
 from tests.simulation.scenes import in_scene
 from tests.simulation.volumes import world as with_disks
 from tests.simulation.volumes.stories import deploy
+from tests.unit.manager.problems.support import found
 
 pytestmark = pytest.mark.slow
 
@@ -218,7 +219,10 @@ async def test_it_waits_for_a_lost_node_unless_it_is_a_cache(world):
     assert world.rows == rows
     await home.lose_power()
     await asyncio.sleep(40)
+    [advice] = await found(world.store, world.clock.now(), "volume-unprotected")
+    assert "flota service update --lost-after 15s db" in str(advice.fix)
     await world.edit(lambda spec: setattr(spec.lost_after.duration, "seconds", 15))
+    assert not await found(world.store, world.clock.now(), "volume-unprotected")
     assert world.home is not home
     assert (world.rows.exists(), rows.exists()) == (False, True)
     assert world.rows.parts[-3] != rows.parts[-3]
