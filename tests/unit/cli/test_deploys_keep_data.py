@@ -60,12 +60,12 @@ def names(swarm) -> list[str]:
     return sorted(service.spec.annotations.name.removeprefix("shop_") for service in swarm.cluster.store.services)
 
 
-def write_files(swarm, name: str) -> None:
+def write_files(swarm, name: str, path: str = "/data") -> None:
     """Let the service's first replica report files in its image's VOLUME."""
     task = copy.deepcopy(swarm.cluster.store.tasks.get(swarm.run(swarm.cluster.add_task(name, 1, "m1")).id))
     task.spec.CopyFrom(swarm.cluster.service(name).spec.task)
-    task.status.container.kept_volumes["/data"] = f"{task.id}/volumes/0"
-    task.status.container.held_volumes.append("/data")
+    task.status.container.kept_volumes[path] = f"{task.id}/volumes/0"
+    task.status.container.held_volumes.append(path)
     swarm.run(swarm.cluster.put(task))
 
 
@@ -268,3 +268,19 @@ def test_an_abort_keeps_the_files(swarm, send, flota, holds_files):
     spec = swarm.cluster.service("shop_db").spec
     assert (spec.task.container.args, spec.replicated.replicas) == ([], 1 if holds_files else 2)
     assert ("cache" in names(swarm)) == holds_files
+
+
+@pytest.mark.parametrize("client", ["flota"])
+def test_a_moved_tag_blocks_no_deploy_for_the_code_in_a_web_root(swarm, send):
+    def deploy(digit: str) -> Ran:
+        return send(", ".join(f"{name}: {{image: 'site:1@sha256:{digit * 64}'}}" for name in ("blog", "db")))
+
+    deploy("1")
+    write_files(swarm, "shop_blog", "/var/www/html")
+    write_files(swarm, "shop_db")
+    done = deploy("2")
+    assert (done.status, done.err.count("its tag has moved")) == (0, 1)
+    assert [swarm.cluster.service(name).spec.task.container.image[-1] for name in ("shop_blog", "shop_db")] == [
+        "1",
+        "2",
+    ]
