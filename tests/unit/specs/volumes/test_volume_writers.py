@@ -5,6 +5,7 @@ import pytest
 from flota.specs.errors import BadValue
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.writers import awaited_volume, is_made_to_stop_first
+from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from flota.v1.types_pb2 import OnLoss, UpdateConfig
 
@@ -35,7 +36,7 @@ def test_a_single_writer_stops_first_and_waits_for_its_volume(
 ) -> None:
     spec = service(mount, replicas)
     assert is_made_to_stop_first(spec) == stops_first
-    assert (awaited_volume(spec, ClusterSpec(volume_on_loss=OnLoss.ON_LOSS_WAIT)) is not None) == waits
+    assert (awaited_volume(Service(spec=spec), ClusterSpec(volume_on_loss=OnLoss.ON_LOSS_WAIT)) is not None) == waits
 
 
 @pytest.mark.parametrize("mount", ["source=data,on-loss=copy", "on-loss=wait", "source=db,affinity=node,on-loss=empty"])
