@@ -281,7 +281,7 @@ def written_copies(view: View, service: Service) -> Findings:
     name = service.spec.annotations.name
     for path in sorted({path for status in _running(view, service) for path in status.written_paths}):
         text = f"service {name} has written to its copy of {path}: its next task starts without those files"
-        yield ANONYMOUS.problem(service, text, "save them with `flota cp`, and keep them in a named volume", part=path)
+        yield ANONYMOUS.problem(service, text, _how_to_mount(service, path), part=path)
 
 
 def _running(view: View, service: Service) -> list[ContainerStatus]:

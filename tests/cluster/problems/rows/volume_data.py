@@ -115,8 +115,7 @@ def mount_above_the_images_volume(scene):
 def write_to_shipped_files(scene):
     mount = "type=image,source=busybox,target=/app,image-writable=true"
     scene.service("forgetful", *ON_M1, "--mount", mount, script="echo 1 >/app/rows; exec sleep 1d")
-    yield
-    scene.flota("service", "rm", "forgetful")
+    scene.run_fix((yield), VOLUME="remembered")
 
 
 @row("volume-split", "services", "gallery", "on w1 do not see the data of volume gallery on m1")
