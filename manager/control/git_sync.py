@@ -8,6 +8,7 @@ import hashlib
 import hmac
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 from flota.integrations.git import GitError
@@ -21,12 +22,14 @@ from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.read_requests import read_request
 from flota.manager.controllers.git_sync.repository import Repositories, queue_of
 from flota.manager.controllers.stacks import history
-from flota.manager.controllers.stacks.planning import check_name, make_plan
+from flota.manager.controllers.stacks.admission import plan_to_submit
+from flota.manager.controllers.stacks.planning import check_name
+from flota.manager.controllers.stacks.supplied_inputs import CommitInputs, InputCheck
 from flota.manager.operations import Operation
 from flota.manager.operations.swarm import git_sync
 from flota.manager.store.versions import secret_in_effect
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unsupported
 from flota.specs.access.passwords import MASK, without_login
 from flota.specs.errors import SpecError
 from flota.specs.ids import new_id
@@ -55,8 +58,9 @@ class GitSync(ControlBase):
         """Raises the errors of FollowStack, and FailedPrecondition if the newest commit has no valid stack."""
         with self._operations.begin(current_caller()) as op:
             spec, head = await self._readable(request, op)
-            stack = git_sync.follow(await op.trial(), op, request.name, spec, request.env_file_values)
-            return await self._plan_commit(stack, head, op)
+            tx = await op.trial()
+            stack = git_sync.follow(tx, op, request.name, spec, request.env_file_values)
+            return await self._plan_commit(stack, head, op, queue_of(op.caller_in(tx), stack.name))
 
     async def PlanStackSync(self, request: api.SyncStackRequest, context: Any) -> api.PlanFollowingResponse:
         """Plan with the rights of the stack's owner, as a sync deploys. Raises as SyncStack and PlanFollowing do."""
@@ -64,23 +68,36 @@ class GitSync(ControlBase):
         with self._operations.begin(current_caller()) as op:
             tx = await op.trial()
             stack, caller = await op.attempt(tx, lambda tx: git_sync.sync(tx, op, request.name)), op.caller_in(tx)
+        # The caller's plans must not delay the owner's other stacks.
+        queue = queue_of(caller, stack.name)
         with self._operations.begin(caller_of(stack.owner)) as op:
             check_stack(owner := op.caller_in(tx), stack.name)
             with _reading(stack.spec):
                 credentials = git_sync.secret_data(tx, op, stack.spec.git_secret)
-                head, _ = await self._repositories().head(stack.spec, credentials, queue_of(owner, stack.name))
-            answer = await self._plan_commit(stack, head, op)
+                head, _ = await self._repositories().head(stack.spec, credentials, queue)
+            answer = await self._plan_commit(stack, head, op, queue)
         if not (is_admin(caller) or caller.user == owner.user):
             _hide_values(answer.plan)
         return answer
 
-    async def _plan_commit(self, stack: api.FollowedStack, head: str, op: Operation) -> api.PlanFollowingResponse:
+    async def _plan_commit(
+        self, stack: api.FollowedStack, head: str, op: Operation, queue: str
+    ) -> api.PlanFollowingResponse:
         name, store = stack.name, self._store
-        read = await self._read_for_plan(stack, head, op)
+        read, inputs = await self._read_for_plan(stack, head, op, queue)
         past, services = history.revisions(store, name), list(store.services.by("stack", name))
         since = await asyncio.to_thread(commits.baseline, stack, past, services)
         given = DeployInput(spec=read.stack, prune=stack.spec.prune, resolve_image="changed")
-        plan, _ = await checked_plan(store, op, await make_plan(store, op, name, given, since=since))
+        planned = await plan_to_submit(store, op, name, given, since=since)
+        # The findings come from the nodes, with the owner's rights. An operator's variables must not direct them.
+        check = InputCheck(await op.trial(), planned, stack, inputs)
+        for step in planned.plan.steps:
+            try:
+                check.check(step)
+            except PermissionDenied as error:
+                raise _undeployable(read.commit, f"{step.kind} {step.name}: {error}") from None
+            await asyncio.sleep(0)
+        plan, _ = await checked_plan(store, op, planned)
         return api.PlanFollowingResponse(commit=read.commit, plan=plan)
 
     async def _readable(self, request: api.FollowStackRequest, op: Operation) -> tuple[api.FollowSpec, str]:
@@ -103,17 +120,21 @@ class GitSync(ControlBase):
             head, spec.known_hosts = await repositories.head(spec, credentials, queue)
         return spec, head
 
-    async def _read_for_plan(self, stack: api.FollowedStack, head: str, op: Operation) -> api.ReadCommitResponse:
+    async def _read_for_plan(
+        self, stack: api.FollowedStack, head: str, op: Operation, queue: str
+    ) -> tuple[api.ReadCommitResponse, CommitInputs]:
         tx = await op.trial()
-        credentials, queue = git_sync.secret_data(tx, op, stack.spec.git_secret), queue_of(op.caller_in(tx), stack.name)
+        credentials, inputs = git_sync.secret_data(tx, op, stack.spec.git_secret), CommitInputs.of(tx, stack)
         request = await read_request(self._store, op, stack, credentials, dict(stack.status.built), "")
         request.is_for_plan = True
+        if inputs.of_variables:
+            request.accepted_variables_file = stack.replaced_variables.accepted
         with _reading(stack.spec):
             # A new id gives the read a working tree of its own, which is not kept.
             read = await self._repositories().read(new_id(), request, head, queue, lambda _: None)
         if read.error:
-            raise FailedPrecondition(f"commit {short(read.commit or head)} cannot be deployed: {read.error}")
-        return read
+            raise _undeployable(read.commit or head, read.error)
+        return read, replace(inputs, effects=read.effects if read.HasField("effects") else None)
 
     def _repositories(self) -> Repositories:
         if self.followed is None:
@@ -167,6 +188,10 @@ class GitSync(ControlBase):
         if self.followed is not None:
             self.followed.add_preparation(shown)
         return shown
+
+
+def _undeployable(commit: str, why: str) -> FailedPrecondition:
+    return FailedPrecondition(f"commit {short(commit)} cannot be deployed: {why}")
 
 
 def _hide_values(plan: StackPlan) -> None:

@@ -72,6 +72,30 @@ type _Note = Callable[[Transaction, str], None]
 _MAX_PATH = 4096
 
 
+async def plan_to_submit(
+    store: Store,
+    op: Operation,
+    name: str,
+    given: DeployInput,
+    logins: Mapping[str, str] | None = None,
+    kept: Collection[str] | None = None,
+    since: Baseline | None = None,
+) -> Planned:
+    """Like `make_plan`. In a followed stack, a service's first host access overwrites its changes by hand."""
+    plan = partial(make_plan, store, op, name, given, logins, kept)
+    planned = await plan(since)
+    if since is None:
+        return planned
+    accesses = await supplied_inputs.getting_host_access(store.trial(), planned)
+    if not accesses:
+        return planned
+    whole = await plan(replace(since, first_host_access=accesses))
+    if versions_of(whole.state) != versions_of(planned.state):
+        raise OutOfSequence(f"stack {name} was changed while the plan was made")
+    whole.warnings.extend(supplied_inputs.dropped_changes(planned, whole, accesses))
+    return whole
+
+
 @dataclass
 class Submission:
     """One request to start a run. Its methods raise OutOfSequence when the caller should wait and retry."""
@@ -118,7 +142,7 @@ class Submission:
         run = await self._new_run()
         if run is None:
             return
-        planned = await self._plan(given, logins)
+        planned = await plan_to_submit(self.store, self.op, self.name, given, logins, self.kept, self.since)
         if planned.refusal:
             raise FailedPrecondition(f"{planned.refusal}; {self._nothing_changed}")
         if plan_digest and plan_digest != await asyncio.to_thread(lambda: planned.plan.digest):
@@ -166,21 +190,6 @@ class Submission:
         if findings:
             await asyncio.to_thread(add_findings, changes, findings)
         await self._accept(run, planned.state, changes, findings, await self._note_for_following(planned, findings))
-
-    async def _plan(self, given: DeployInput, logins: Mapping[str, str] | None) -> Planned:
-        """Return the plan. In a followed stack, a service's first host access overwrites its changes by hand."""
-        plan = partial(make_plan, self.store, self.op, self.name, given, logins, self.kept)
-        planned = await plan(self.since)
-        if self.since is None:
-            return planned
-        accesses = await supplied_inputs.getting_host_access(self.store.trial(), planned)
-        if not accesses:
-            return planned
-        whole = await plan(replace(self.since, first_host_access=accesses))
-        if versions_of(whole.state) != versions_of(planned.state):
-            raise OutOfSequence(f"stack {self.name} was changed while the plan was made")
-        whole.warnings.extend(supplied_inputs.dropped_changes(planned, whole, accesses))
-        return whole
 
     async def _check_inputs(self, planned: Planned) -> InputCheck:
         """Check the plan with the rights of the operators whose inputs it uses. Raises PermissionDenied."""
