@@ -1,6 +1,6 @@
 """The registry login stored with a service (--with-registry-auth). It is only ever sent to its own registry."""
 
-from flota.manager.access.permissions import is_admin, stack_of
+from flota.manager.access.permissions import is_admin, may_change, stack_of
 from flota.manager.access.privileged_settings import holds
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
@@ -31,11 +31,14 @@ def stored_login(image: str, stored: ServiceSpec | None) -> str:
 def previous_login(tx: Transaction, caller: Caller, image: str, stored: Service) -> str:
     """Return the login of the spec that Docker's clients see as PreviousSpec, if it is for the registry of `image`.
 
-    Only an admin gets the login of a spec with host access, as in `stack_login`.
+    Only an admin gets the login of a spec with host access, as in `stack_login`. If an admin has moved the service to
+    another stack, the login stays with those who may change the former one.
     """
     is_repeated = stored.HasField("repeated_spec_version") and stored.repeated_spec_version == stored.spec_version
     previous = stored.spec if is_repeated else stored.previous_spec
-    if not previous.task.container.registry_auth or (not is_admin(caller) and any(holds(tx, caller, previous))):
+    if not previous.task.container.registry_auth or not may_change(caller, stack_of(previous.annotations)):
+        return ""
+    if not is_admin(caller) and any(holds(tx, caller, previous)):
         return ""
     return stored_login(image, previous)
 

@@ -7,6 +7,7 @@ import pytest
 from flota.manager.control.services import update_as_requested
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import PermissionDenied, Unavailable
+from flota.specs.access.ownership import STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.local_pb2 import ResolveImageRequest
@@ -77,3 +78,11 @@ async def test_an_operator_gets_no_login_of_a_previous_spec_with_host_access(swa
     await swarm.create("", "bank_web", text, "bank")
     await swarm.update("", "bank_web", "task { container { registry_auth: 'second' privileged: false } }")
     assert await login_after_update(swarm, "ann") == expected
+
+
+@pytest.mark.parametrize(("user", "expected"), [("ben", "second"), ("", "first")])
+async def test_the_login_of_a_moved_service_stays_with_its_former_stack(swarm, user, expected):
+    await swarm.create("", "bank_web", "task { container { image: 'r.test/app:1' registry_auth: 'first' } }", "bank")
+    moved = f"annotations {{ labels {{ key: '{STACK}' value: 'shop' }} }}"
+    await swarm.update("", "bank_web", moved + " task { container { registry_auth: 'second' } }")
+    assert await login_after_update(swarm, user) == expected
