@@ -26,7 +26,9 @@ _PATTERNS = {"o": (_IN_MOUNT_OPTIONS,)} | dict.fromkeys(("device", *ADDRESS_OPTI
 # The options that can have a password.
 OPTIONS = frozenset(_PATTERNS)
 # The scheme and the login of any typed URL. A password may contain / and @, but a port begins no password.
-_TYPED_LOGIN = re.compile(r"(?P<scheme>(?:[\w+:.-]*://)?+)(?P<login>[^/:\[]*:(?!\d+/).*|[^/]*)@", re.DOTALL)
+_TYPED_LOGIN = re.compile(
+    r"(?P<scheme>(?:(?:[\w+:.-]*:|[^/:@]*)//+)?+)(?P<login>[^/:\[]*:(?!\d+/).*|[^/]*)@", re.DOTALL
+)
 
 
 def without_login(url: str) -> str:

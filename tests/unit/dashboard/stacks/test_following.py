@@ -90,6 +90,14 @@ def test_a_url_without_a_password_stays_whole(url: str) -> None:
     assert without_login(url) == url
 
 
+@pytest.mark.parametrize("start", ["//", "https//", "https;//", "https:///", "s3:https://"])
+@pytest.mark.parametrize("login", ["hunter2", "ann:hunter2", "ann:hunter2//x"])
+def test_a_login_is_also_removed_after_a_mistyped_scheme(start: str, login: str) -> None:
+    assert without_login(f"{start}{login}@host/a") == f"{start}host/a"
+    assert without_login(f"{start}host//a") == f"{start}host//a"
+    assert "hunter2" not in without_login("ann:hunter2//x@host/a")
+
+
 @pytest.mark.parametrize("prunes", [False, True])
 async def test_a_sync_shows_what_it_undoes_and_removes_before_it_does(site: Site, git: Servers, prunes: bool) -> None:
     await site.deploy("services: {web: {image: 'web:0'}, db: {image: 'db:1'}}")
