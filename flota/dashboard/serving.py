@@ -250,7 +250,8 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     if kind != "leave" and not await request.app[CLUSTER].until_known(_FIRST_STATE_SECONDS):
         return await _nothing_known(request)
     task = asyncio.current_task()
-    if request.method != "GET" or task is None:
+    # A change completes even if its session ends. A WebSocket does not, whichever method has opened it.
+    if task is None or (request.method in _CHANGES and "Upgrade" not in request.headers):
         return await handler(request)
     visitor.requests.add(task)
     try:

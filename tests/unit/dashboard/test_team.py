@@ -1,6 +1,7 @@
 """Sessions, roles and user management pages, against the real control API. tests/cluster/dashboard covers TLS."""
 
 import asyncio
+import copy
 import re
 import time
 from contextlib import AsyncExitStack
@@ -232,6 +233,32 @@ async def test_one_user_cannot_take_all_streams(routed: Site, monkeypatch: pytes
         assert [await follow(), await follow()] == [101, 429]
         await log_in(routed, "ada", "admin")
         assert await follow() == 101
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD"])
+async def test_a_stream_ends_when_its_session_expires_and_others_stay(routed: Site, monkeypatch, method: str) -> None:
+    monkeypatch.setattr("flota.dashboard.rendering.pages._RIGHTS_CHECK_SECONDS", 3600)
+    async with asyncio.timeout(90), AsyncExitStack() as opened:
+        sockets = {}
+        for name in ("vera", "vic"):
+            await log_in(routed, name, "viewer")
+            sockets[name] = await opened.enter_async_context(
+                routed.client.ws_connect(routed.url("/nodes"), method=method)
+            )
+
+        def expire(tx) -> None:
+            cluster = copy.deepcopy(tx.cluster)
+            for session in cluster.sessions.values():
+                if session.user == "vera":
+                    session.expires_at.FromSeconds(1)
+            tx.update(cluster)
+
+        routed.daemon.run(routed.daemon.cluster.store.update(expire))
+        async for _ in sockets["vera"]:
+            pass
+        routed.daemon.run(routed.daemon.cluster.add_node("newcomer"))
+        while "newcomer" not in await sockets["vic"].receive_str():
+            pass
 
 
 async def test_the_dashboard_route_reserves_its_port_and_the_ingress_network(routed: Site) -> None:
