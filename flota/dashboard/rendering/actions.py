@@ -155,6 +155,8 @@ class Job:
     # Why the job has failed, in one line.
     error: str = ""
     task: asyncio.Task[None] | None = None
+    # Takes typed values out of the warnings and the error. It holds those values, and is dropped when the job ends.
+    mask: Callable[[str], str] = field(default=str, repr=False)
 
     def say(self, text: str, tone: str = "") -> None:
         """Add lines of output; beyond a limit the oldest are dropped."""
@@ -165,7 +167,7 @@ class Job:
 
     def fail(self, failure: ClientError) -> None:
         """Record a failure. Its first line is the error; the others are log lines and advice."""
-        error, _, details = "\n".join(_lines(failure)).partition("\n")
+        error, _, details = self.mask("\n".join(_lines(failure))).partition("\n")
         self.error = capital(brief(error))
         self._add(self.error, "bad")
         self._add(details)
@@ -179,7 +181,8 @@ class Job:
 
     def warn(self, text: str) -> None:
         tones = {Severity.NOTE: "", Severity.DATA_LOSS: "bad"}
-        self.say(text, tones.get(Finding.of(text).severity, "busy"))
+        finding = Finding.of(text)
+        self.say(finding.edited(self.mask), tones.get(finding.severity, "busy"))
 
 
 class Jobs:
@@ -228,7 +231,7 @@ async def _run(job: Job, old: Job | None, work: Callable[[Job], Awaitable[None]]
     except grpc.aio.AioRpcError as error:
         job.fail(ClientError(record_of(error) if error.details() else error.code().name))
     finally:
-        job.running = False
+        job.running, job.mask = False, str
         touch()
 
 

@@ -24,7 +24,7 @@ from flota.client.text.formatting import capital
 from flota.dashboard.page_wording import for_page
 from flota.dashboard.rendering.actions import SECRET_FIELD, done, field_of, reason_of
 from flota.dashboard.rendering.pages import browser_session_of, require, session_of, show
-from flota.dashboard.stacks.masking import masked_error, masked_steps, masker
+from flota.dashboard.stacks.masking import masked_steps, masker, message_masker
 from flota.dashboard.stacks.stacks import require_stack, start_job
 from flota.specs.errors import BadValue
 from flota.specs.findings import Finding
@@ -58,6 +58,9 @@ EXAMPLE = """services:
 """
 _OUTDATED = "The stack was deployed again after you opened the editor. A deploy of this text undoes those changes."
 _FORGOTTEN = "the dashboard no longer has the values that you have typed: enter the variables again"
+# The limit for the names and values of an editor's variables together, in characters.
+_MAX_VARIABLES = 512 << 10
+_TOO_LARGE = f"the variables may have {format_size(_MAX_VARIABLES)} in all: enter the new values again"
 _NOT_STORED = f"This text will not be stored: it exceeds {format_size(MAX_SOURCE_BYTES)}, or could reveal a secret."
 
 
@@ -115,11 +118,11 @@ class Draft:
 
 async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
-        mask = masker(draft.values)
+        mask, mask_message = masker(draft.values), message_masker(draft.values)
         return {
             "draft": draft,
-            "error": masked_error(draft.error, draft.values),
-            "warnings": [Finding.of(warning).edited(mask) for warning in draft.warnings],
+            "error": mask_message(draft.error),
+            "warnings": [Finding.of(warning).edited(mask_message) for warning in draft.warnings],
             "steps": masked_steps(draft.plan.steps, mask, hides_former=True) if draft.plan else (),
             "deployed_variables": await asyncio.to_thread(variables_of, draft.stored),
             "kept": browser_session_of(request).keep_variables(draft.values, draft.values_id) if draft.values else "",
@@ -217,7 +220,7 @@ async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
     """Parse the draft into a stack. On an error, record it in the draft and return None."""
     values = {name: draft.values[name] for name in draft.variables if name in draft.values}
     try:
-        return await asyncio.to_thread(read_edited, draft.name, draft.text, deployed, values)
+        return await asyncio.to_thread(_masked_stack, draft.name, draft.text, deployed, values)
     except ComposeError as error:
         draft.error, draft.line = for_page(diagnostic_of(error)), error.line
     except BadValue as error:
@@ -225,21 +228,34 @@ async def _read(draft: Draft, deployed: Deployed) -> Stack | None:
     return None
 
 
+def _masked_stack(name: str, text: str, deployed: Deployed, values: Mapping[str, str]) -> Stack:
+    """Like `read_edited`. The warnings quote no value, because the stack's history stores them."""
+    stack, mask = read_edited(name, text, deployed, values), message_masker(values)
+    stack.warnings = [Finding.of(warning).edited(mask) for warning in stack.warnings]
+    stack.unapplied = {key: mask(reason) for key, reason in stack.unapplied.items()}
+    return stack
+
+
 async def _take_values(request: web.Request, draft: Draft) -> None:
     """Give the draft its variables and their values. A blank field keeps an earlier value, or else sets none.
 
-    Raises ClientError if earlier values are lost, because a default must not take their place.
+    Raises ClientError if values are lost or too large, because a default must not take their place.
     """
     form = await request.post()
-    draft.values_id = await field_of(request, "kept")
-    earlier = browser_session_of(request).variables.pop(draft.values_id, {})
+    id = await field_of(request, "kept")
+    earlier = browser_session_of(request).variables.pop(id, {})
+    draft.values_id = id if earlier else ""
     draft.variables = await asyncio.to_thread(variables_of, draft.text)
     # Also keep the values of variables that the text lacks now: a syntax error hides some of them.
     draft.values = {name: value for name, value in earlier.items() if f"unset_{name}" not in form}
+    values = dict(draft.values)
     for key, typed in form.items():
         if key.startswith(SECRET_FIELD) and isinstance(typed, str) and typed:
-            draft.values[key.removeprefix(SECRET_FIELD)] = typed
-    if draft.values_id and not earlier:
+            values[key.removeprefix(SECRET_FIELD)] = typed
+    if sum(len(name) + len(value) for name, value in values.items()) > _MAX_VARIABLES:
+        raise ClientError(_TOO_LARGE)
+    draft.values = values
+    if id and not earlier:
         raise ClientError(_FORGOTTEN)
 
 
@@ -306,5 +322,6 @@ async def deploy(request: web.Request) -> web.StreamResponse:
         inherits_logins=True,
         accepts_present_images=True,
     )
-    start_job(request, stack.name, lambda reporter: actions.deploy(session, stack, options, reporter))
+    mask = message_masker(draft.values)
+    start_job(request, stack.name, lambda reporter: actions.deploy(session, stack, options, reporter), mask)
     return await done(request, f"Stack {stack.name} is being deployed", f"/stacks/{stack.name}")

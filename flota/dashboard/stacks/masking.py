@@ -11,7 +11,8 @@ from flota.stacks.plan import Step
 
 # A shorter value is not searched for within a text, where it would match by chance.
 _MIN_SEARCHED = 4
-_QUOTED = re.compile(rf"(?<=')[^']{{{_MIN_SEARCHED},}}(?=')")
+# An error puts a text with an apostrophe in double quotes.
+_QUOTED = [re.compile(f"(?<={quote})[^{quote}]{{{_MIN_SEARCHED},}}(?={quote})") for quote in "\"'"]
 
 
 def _forms(value: str) -> set[str]:
@@ -20,23 +21,45 @@ def _forms(value: str) -> set[str]:
     return {value, *(text[1:-1] for text in quoted)}
 
 
+def _names(variables: Mapping[str, str]) -> dict[str, str]:
+    """Map each form of each value to ${NAME}."""
+    return {form: f"${{{name}}}" for name, value in variables.items() for form in _forms(value)}
+
+
 def masker(variables: Mapping[str, str]) -> Callable[[str], str]:
     """Return a function that writes ${NAME} in place of each variable's value, also where it is escaped."""
-    names = {form: f"${{{name}}}" for name, value in variables.items() for form in _forms(value)}
-    longest_first = sorted(names, key=len, reverse=True)
-    patterns = (re.escape(form) if len(form) >= _MIN_SEARCHED else rf"\A{re.escape(form)}\Z" for form in longest_first)
-    pattern = re.compile("|".join(patterns))
-    return lambda text: pattern.sub(lambda found: names[found[0]], text) if names else text
+    names = _names(variables)
+    searched = sorted((form for form in names if len(form) >= _MIN_SEARCHED), key=len, reverse=True)
+
+    def mask(text: str) -> str:
+        # No regular expression: the cache of `re` would keep the values after the session has ended.
+        if text in names:
+            return names[text]
+        # Every other piece is a name, in which nothing is replaced.
+        pieces = [text]
+        for form in filter(text.__contains__, searched):
+            for index in range(len(pieces) - 1, -1, -2):
+                rests = pieces[index].split(form)
+                pieces[index : index + 1] = [piece for rest in rests for piece in (names[form], rest)][1:]
+        return "".join(pieces)
+
+    return mask
 
 
-def masked_error(error: str, variables: Mapping[str, str]) -> str:
-    """Mask the values in an error, and the parts of them that it quotes, such as the half of a port mapping."""
+def message_masker(variables: Mapping[str, str]) -> Callable[[str], str]:
+    """Like `masker`, for errors and warnings. It also masks the parts of values that they quote, such as a port."""
+    names, mask_values = _names(variables), masker(variables)
 
     def masked_part(part: re.Match[str]) -> str:
-        holders = (name for name, value in variables.items() if any(part[0] in form for form in _forms(value)))
-        return f"part of ${{{name}}}" if (name := next(holders, "")) else part[0]
+        return next((f"part of {name}" for form, name in names.items() if part[0] in form), part[0])
 
-    return _QUOTED.sub(masked_part, masker(variables)(error))
+    def mask(message: str) -> str:
+        message = mask_values(message)
+        for quoted in _QUOTED:
+            message = quoted.sub(masked_part, message)
+        return message
+
+    return mask
 
 
 def masked_steps(steps: Iterable[Step], mask: Callable[[str], str], *, hides_former: bool = False) -> list[Step]:

@@ -168,11 +168,13 @@ class _JobReporter(GroupingReporter):
         self._touch()
 
 
-def start_job(request: web.Request, name: str, work: Callable[[Reporter], Awaitable[None]]) -> None:
+def start_job(
+    request: web.Request, name: str, work: Callable[[Reporter], Awaitable[None]], mask: Callable[[str], str] = str
+) -> None:
     """Run `work` in the background, in place of the stack's current job; the stack's page shows its progress."""
     require_stack(request, name)
     touch = request.app[CLUSTER].touch
-    request.app[JOBS].start(f"stack {name}", lambda job: work(_JobReporter(job, touch)), touch)
+    request.app[JOBS].start(f"stack {name}", lambda job: work(_JobReporter(job, touch)), touch).mask = mask
 
 
 @routes.post("/stacks/{name}/rollback")

@@ -3,7 +3,9 @@
 import pytest
 
 from flota.client import lookup
-from flota.dashboard.rendering.actions import JOBS
+from flota.client.errors import ClientError
+from flota.dashboard.rendering.actions import JOBS, Job
+from flota.dashboard.stacks.masking import masker, message_masker
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.forms import Forms
 
@@ -82,3 +84,42 @@ async def test_a_syntax_error_loses_no_value(site: Site) -> None:
     assert 'id="error"' in page
     page = await submit(site, page, "/plan", text)
     assert ("as typed before" in page, 'id="error"' in page, "hunter2" in page) == (True, False, False)
+
+
+def test_a_part_with_an_apostrophe_is_masked_too() -> None:
+    parts = ("hunter'2", "other's")
+    mask = message_masker({"A": "80:hunter'2"})
+    assert mask(f"{parts[0]!r} or {parts[1]!r}") == '"part of ${A}" or "other\'s"'
+
+
+def test_longer_values_are_masked_first_and_names_stay_whole() -> None:
+    mask = masker({"LONG": "hunter2-x", "PART": "hunter2", "NAME": "LONG", "PIN": "417"})
+    assert mask("hunter2 hunter2-x LONG hunter2hunter2 417") == "${PART} ${LONG} ${NAME} ${PART}${PART} 417"
+    assert (mask("417"), mask("")) == ("${PIN}", "")
+
+
+async def test_variables_do_not_add_up_beyond_their_limit(site: Site) -> None:
+    large = "x" * 300_000
+    page = await submit(site, await site.get("/new-stack"), "/plan", secret_PASSWORD=large)
+    page = await submit(site, page, "/plan", secret_PASSWORD=large.upper())
+    assert 'id="error"' not in page
+    page = await submit(site, page, "/plan", secret_OTHER=large)
+    assert "may have 512" in page
+    page = await submit(site, page, "/plan")
+    assert ('id="error"' in page, "as typed before" in page) == (False, True)
+
+
+async def test_the_warnings_of_a_deploy_quote_no_typed_value(site: Site) -> None:
+    text = "services: {web: {image: 'web:1', dns: ['${A}', written]}}"
+    plan = await submit(site, await site.get("/new-stack"), "/plan", text, secret_A="hunter2")
+    await submit(site, plan, "/deploy", text)
+    page = await site.get("/stacks/shop")
+    assert ("${A}" in page, "&#39;written&#39;" in page, "hunter2" in plan + page) == (True, True, False)
+
+
+def test_a_job_masks_its_warnings_and_its_error_but_not_its_progress() -> None:
+    job = Job(mask=message_masker({"A": "shop"}))
+    job.say("Creating shop")
+    job.warn("no path /shop")
+    job.fail(ClientError("bad shop"))
+    assert [line for _, line in job.lines] == ["Creating shop", "no path /${A}", "Bad ${A}"]
