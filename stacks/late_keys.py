@@ -43,7 +43,7 @@ _VALUES = {
     PULL_POLICY: r"""["']?(?!always|missing|if_not_present)[\w$]""",
     RESTART: r"\W?(?:true|\$)",
 }
-_WARNING = re.compile(r"(?:^|: )([a-z0-9_.]+)(?:: .*)? \(([^()]*)\) is ignored")
+_KEY_OF_WARNING = re.compile(r"(?:^|: )([a-z0-9_.]+)(?:: |$)")
 
 
 def _drop_cgroup(spec: ServiceSpec) -> None:
@@ -161,8 +161,11 @@ class EarlierRevision:
         self._subjects.update(spec.annotations.name for spec in revision.networks)
         self._tells_nothing = not source and not revision.lists_warnings and not revision.warnings
         self._users: dict[str, set[str]] = {}
-        for found in filter(None, map(_WARNING.search, revision.warnings)):
-            key, users = found.groups()
+        for warning in revision.warnings:
+            subject, _, users = warning.rpartition(") is ignored")[0].rpartition(" (")
+            if (found := _KEY_OF_WARNING.search(subject)) is None:
+                continue
+            key = found[1]
             # A warning names five services, and counts the others. It does not have a network's full name.
             is_vague = users.endswith(" more") or users.startswith("network ")
             named = self._subjects if is_vague else {f"{revision.stack}_{user}" for user in users.split(", ")}

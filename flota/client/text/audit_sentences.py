@@ -106,7 +106,7 @@ _PAST = {verb: f"{verb.removesuffix('e')}ed" for verb in _REGULAR.split()} | {
 }
 _VERBS = re.compile(r"^\w+|(?<= or )\w+")
 # One part of a field's path: its name, and the key or index of an entry.
-_PART = re.compile(r"(\w+)(?:\[(.*?)\](?=[. ]|$))?")
+_PART = re.compile(r"(\w+)(?:\[([^\[]*?)\](?=[. ]|$))?")
 # The maps whose keys may be numbers. Other numbers count the entries of a list from 0.
 _NAMED_ENTRIES = ("env", "labels", "users")
 # The users' words for the end of a path. An empty one marks a message that only groups fields.

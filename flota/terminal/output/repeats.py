@@ -7,8 +7,8 @@ import os
 import sys
 from collections import defaultdict
 
-from flota.specs.messages.status_phrases import NO_SUITABLE_NODE, placement_failures
 from flota.terminal.output.screen import echo
+lazy from flota.specs.messages.status_phrases import NO_SUITABLE_NODE, placement_failures
 
 # By whether they went to standard error's file: the lines and causes that the command has printed.
 _printed = defaultdict[bool, set[str]](set)

@@ -1,5 +1,7 @@
 """Output for people says each thing once, and names the fix."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from flota.dashboard.overview.overview import counted
@@ -56,14 +58,17 @@ def test_only_a_row_with_an_error_takes_a_second_line():
     assert list(lines) == ["NAME   STATE", "web.1  Running 2 hours ago", "web.2  Failed", "  error: exit code 1"]
 
 
+SUBJECTS = SimpleNamespace(name=lambda event: event.attributes.get("name") or event.id, link=lambda event: "")
+
+
 def test_repeated_events_are_counted():
     events = [SwarmEvent(kind="service", action="create", id=id, at={"seconds": at}) for at, id in enumerate("aba")]
-    assert [(line.what, line.at, count) for line, count in counted(events)] == [("a", 2, 2), ("b", 1, 1)]
+    assert [(line.what, line.at, count) for line, count in counted(events, SUBJECTS)] == [("a", 2, 2), ("b", 1, 1)]
 
 
 def test_the_same_failure_on_several_nodes_is_one_event():
     events = [SwarmEvent(kind="task", action="failed", attributes={"name": "web.1", "node": node}) for node in "aba"]
-    assert [(line.text, count) for line, count in counted(events)] == [("failed on a and b", 3)]
+    assert [(line.text, count) for line, count in counted(events, SUBJECTS)] == [("failed on a and b", 3)]
 
 
 def test_a_digest_is_abbreviated_except_in_a_command():

@@ -3,8 +3,11 @@
 from functools import partial
 from random import Random
 
+import pytest
+
 from flota.manager.volumes.handover.groups import group_of, groups_on
 from flota.manager.volumes.moves import decide, writes
+from flota.specs.task_states import RELEASE_SLOT
 from flota.specs.volumes.volume_moves import MOVE_SERIALS
 from flota.v1.objects_pb2 import Task, VolumeMove
 from tests.unit.manager.volumes.objects import (
@@ -223,7 +226,7 @@ def test_a_failed_move_is_retried_with_backoff(expected, given):
 
 def test_volumes_that_share_a_task_move_together():
     logs, both = service("logs", "logs"), service("web", "data,ro", "logs,ro", "far,ro")
-    ignored = task("b"), task(id="release", kind=Task.KIND_RELEASE_COMMAND), ended(id="run", slot=9, kind=Task.KIND_RUN)
+    ignored = task("b"), ended(id="run", slot=9, kind=Task.KIND_RUN)
     stored = home(name="logs"), home(name="alone"), home("c", "far")
     # Only the running task of `web` still mounts the volumes.
     store = store_with(logs, service("web", "new"), *stored, task(), task(""), task(of=logs), task(of=both), *ignored)
@@ -232,6 +235,15 @@ def test_volumes_that_share_a_task_move_together():
     assert [future.id for future in joined.future] == ["db@", "logs@a", "web@a"]
     assert [placed.id for placed in joined.placed] == ["db@a", "logs@a", "web@a"]
     assert group_in(store) == joined
+
+
+@pytest.mark.parametrize("has_volumes", [True, False])
+def test_a_release_command_belongs_to_the_group_of_the_volumes_that_it_mounts(has_volumes):
+    release = task(id="release", slot=RELEASE_SLOT, kind=Task.KIND_RELEASE_COMMAND)
+    if not has_volumes:
+        del release.spec.container.mounts[:]
+    (group,) = groups_on("a", store_with(task(), release))
+    assert {placed.id for placed in group.placed} == {"db@a", *["release"] * has_volumes}
 
 
 def test_a_slot_without_a_task_keeps_its_volume():
