@@ -89,8 +89,8 @@ def channel() -> str:
 
 async def download(architecture: str, folder: Path) -> list[Path]:
     """Put the pinned files into `folder`, laid out as in a channel, and return them. Checks their hashes."""
-    from rattler import Channel, Client
-    from rattler.package_streaming import download_to_path
+    from rattler import Channel, Client  # noqa: PLC0415
+    from rattler.package_streaming import download_to_path  # noqa: PLC0415
 
     client, base = Client.default_client(timeout=_DOWNLOAD_TIMEOUT), Channel(channel()).base_url
     files = []
@@ -105,7 +105,7 @@ async def download(architecture: str, folder: Path) -> list[Path]:
 
 def assemble(architecture: str, folder: Path) -> None:
     """Write the interpreter, its libraries and their licences into `folder`."""
-    from rattler.package_streaming import extract
+    from rattler.package_streaming import extract  # noqa: PLC0415
 
     with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
         for file in asyncio.run(download(architecture, Path(scratch))):

@@ -9,10 +9,12 @@ words, so the other clients can no longer use their own. Any exception takes a r
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flota.specs.messages.command_lines import shell_words
-from flota.v1 import diagnostics_pb2 as api
+
+if TYPE_CHECKING:
+    from flota.v1 import diagnostics_pb2 as api
 
 # In a whole message, these words precede the output. It is the only way to find the output in a text without a record:
 # a stored error, one of a worker of 0.11.0, or a text into which the leader has copied an error.
@@ -60,6 +62,9 @@ class Diagnostic:
         return found if str(found) == whole else cls(whole)
 
     def to_message(self) -> api.Diagnostic:
+        # Imported lazily: `flota --help` loads this module, and needs no protobuf.
+        from flota.v1 import diagnostics_pb2 as api
+
         steps = [api.Diagnostic.Step(**step._asdict()) for step in self.steps]
         return api.Diagnostic(code=self.code, text=self.text, steps=steps, names=self.names, output=self.output)
 

@@ -23,6 +23,7 @@ from flota.stacks.plan import Change, DeployPlan, Step
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.stack_pb2 import ApplyStackRequest, GetStackRequest
 from flota.v1.users_pb2 import Owner
+from tests.unit.cli.levels import set_level
 from tests.unit.cli.stack_calls import call, image, names, request
 from tests.unit.cli.stacks import deploy, write
 
@@ -31,12 +32,6 @@ SNAPSHOT = Path(__file__).parents[2] / "released/0.11.0/large-stack.snapshot"
 
 def services(count, body="image: web"):
     return f"x-body: &body {{{body}}}\nservices:\n" + "".join(f"  s{number}: *body\n" for number in range(count))
-
-
-def set_level(swarm, level):
-    cluster = copy.deepcopy(swarm.cluster.store.cluster)
-    cluster.feature_level = level
-    swarm.run(swarm.cluster.put(cluster))
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from tests.unit.cli.test_deploys_keep_data import CLIENTS, docker, names, send  # noqa: F401 - fixtures
+from tests.unit.cli.both_clients import CLIENTS, docker, names, send  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.slow
 FLOTA = pytest.mark.parametrize("client", ["flota"])

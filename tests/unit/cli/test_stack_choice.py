@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.needs import TOOLS
+from tests.unit.cli.levels import set_level
 from tests.unit.cli.stacks import UNCHANGED
-from tests.unit.cli.test_large_stacks import set_level
 
 BOTH = ("-c", "compose.yaml", "-c", "compose.override.yaml")
 

@@ -4,37 +4,22 @@ import grpc
 import pytest
 
 from flota.client.stacks.git_sync import followed
-from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import PermissionDenied
 from flota.specs.access.passwords import without_login
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.following_pb2 import FollowStackRequest, SyncStackRequest
+from flota.v1.following_pb2 import SyncStackRequest
 from flota.v1.stack_pb2 import StackPlan
 from flota.v1.users_pb2 import USER_ROLE_OPERATOR, InviteUserRequest
 from tests.simulation.orchestration.followed import Servers
 from tests.unit.dashboard.conftest import Site, fail_with
 from tests.unit.dashboard.logins import log_in
 from tests.unit.dashboard.routed import routed
+from tests.unit.dashboard.stacks.following import FORM, WEB, follow, git
+
+__all__ = ["git"]
 
 __all__ = ["routed"]
-
-FORM = {"name": "shop", "url": "git://git.test/shop", "branch": "main", "back": "/follow"}
-WEB = "services: {web: {image: 'web:1'}}"
-
-
-@pytest.fixture
-def git(daemon) -> Servers:
-    servers = Servers()
-    servers.build_seconds = 0
-    servers.push(WEB)
-    daemon.control.followed = FollowedStacks(daemon.operations, servers, daemon.control.followers, lambda _: False)
-    return servers
-
-
-async def follow(site: Site, **settings) -> None:
-    spec = {"url": FORM["url"], "branch": "main", **settings}
-    await site.cluster.session.control.FollowStack(FollowStackRequest(name="shop", spec=spec))
 
 
 async def test_a_repository_is_followed_after_its_plan_and_until_that_is_stopped(site: Site, git: Servers) -> None:

@@ -14,7 +14,7 @@ from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.stack_pb2 import PlanStackAbortRequest
 from flota.v1.users_pb2 import InviteUserRequest, Owner
 from tests.unit.dashboard.conftest import Site
-from tests.unit.dashboard.stacks.test_following import FORM, follow, git
+from tests.unit.dashboard.stacks.following import FORM, follow, git
 from tests.unit.manager.control.users import named
 
 __all__ = ["git"]
