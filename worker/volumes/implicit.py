@@ -19,6 +19,7 @@ from flota.base.files.path_checks import exists, is_dir, walk
 from flota.base.processes import memory_budgets
 from flota.specs.access.ownership import STACK
 from flota.specs.volumes.implicit import IMPLICIT
+from flota.specs.volumes.volume_labels import SINGLE_FILES
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.runtime.container import ContainerError
@@ -94,7 +95,7 @@ async def keep_replaced_files(volumes: Volumes, name: str) -> None:
             return
         now = datetime.now(UTC)
         kept = f"{name}.replaced-{now:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
-        labels = {key: value for key, value in volume.labels.items() if key == STACK}
+        labels = {key: value for key, value in volume.labels.items() if key == STACK} | {SINGLE_FILES: ""}
         volumes.create_files(Volume(kept, now.isoformat(), labels, {}))
         sync_directory(volumes.directory)
         aside.rename(volumes.mountpoint(kept))

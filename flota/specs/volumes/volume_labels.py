@@ -16,6 +16,8 @@ SUBFOLDERS = "flota.stack.subfolders"
 SAVED_PATH = "flota.saved.path"
 # The seconds for which that task ran. A saved volume without this label stays until a user removes it.
 SAVED_RUN_TIME = "flota.saved.run-time"
+# Marks a NAME.replaced-TIME volume that has only the files which the image's have replaced, not all data of NAME.
+SINGLE_FILES = "flota.replaced.single-files"
 
 
 def external_volumes(spec: ServiceSpec) -> set[str]:

@@ -25,7 +25,7 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.nodes.node_names import node_name
 from flota.specs.syntax.units import format_size
 from flota.specs.volumes.kept_names import is_diverged, original_of, service_of_saved
-from flota.specs.volumes.volume_labels import SAVED_PATH
+from flota.specs.volumes.volume_labels import SAVED_PATH, SINGLE_FILES
 from flota.v1.objects_pb2 import Node, VolumeCopy, VolumeHome
 from flota.v1.types_pb2 import Volume
 
@@ -136,6 +136,8 @@ def _content(view: View, kept: Volume) -> str:
     name = original_of(kept.name)
     if not name:
         return "was replaced with the volume on another node"
+    if SINGLE_FILES in kept.labels:
+        return f"has the changed files of volume {name} that those of the image have replaced"
     if kept.precedes_write_failure:
         return f"has the data of volume {name} from before its disk failed a write"
     if not is_diverged(kept.name):

@@ -33,6 +33,7 @@ from flota.specs.nodes.node_names import node_name
 from flota.specs.recovery import is_isolated
 from flota.specs.rollout.lifecycle import runs_or_will_run
 from flota.specs.task_states import is_terminal
+from flota.specs.volumes.volume_labels import SINGLE_FILES
 from flota.specs.volumes.volume_moves import is_unfinished
 from flota.v1.backups_pb2 import BackupTarget, RestoreVolumeRequest, RestoreVolumeResponse
 from flota.v1.objects_pb2 import Node, VolumeHome, VolumeRestore
@@ -109,6 +110,11 @@ async def undo(jobs: BackupJobs, kept: str) -> RestoreVolumeResponse:
         raise InvalidArgument.of("volume", kept, f"the name VOLUME{_KEPT}TIME that the restore has printed is needed")
     if (node := next(iter(store.nodes.by("volume", kept)), None)) is None:
         raise NotFound.of("volume", kept, f"no such volume: {kept}")
+    if any(one.name == kept and SINGLE_FILES in one.labels for one in node.description.volumes):
+        raise FailedPrecondition(
+            f"volume {kept} is not from a restore, and has only single files of volume {volume}: "
+            "mount it in a container, and copy those that you need"
+        )
     if lineages.reported(node, volume) is None:
         raise FailedPrecondition(f"volume {volume} is not on {node_name(node)}, which has {kept}: first move it there")
     names = {one.name for one in node.description.volumes if one.name.endswith(_KEPT + suffix)}

@@ -10,6 +10,7 @@ from flota.manager.clocks.clock import timestamp
 from flota.manager.problems.model import CRITICAL, WARNING
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.volumes.backup_syntax import parse_backup
+from flota.specs.volumes.volume_labels import SINGLE_FILES
 from flota.v1.backups_pb2 import BackUpResponse, RestoreVolumeRequest, UndoRestoreRequest
 from flota.v1.objects_pb2 import Secret
 from tests.unit.manager.problems.support import found
@@ -137,6 +138,21 @@ async def test_an_undo_puts_back_the_whole_set_or_nothing(swarm):
     await swarm.put(node)
     with pytest.raises(FailedPrecondition, match="consistent only with wal"):
         await undo(answer.kept["data"])
+
+
+@in_virtual_time
+async def test_single_files_that_an_image_has_replaced_are_not_taken_for_the_data_before_a_restore(swarm):
+    whole, part = (f"data.replaced-20270101-000000-000{number}" for number in (1, 2))
+    await swarm.holder("w1", "data", whole)
+    node = copy.deepcopy(swarm.node("w1"))
+    node.description.volumes.add(name=part, labels={SINGLE_FILES: ""})
+    await swarm.put(node)
+    texts = sorted(str(one.text) for one in await found(swarm.store, swarm.clock.now(), "volume-state-kept"))
+    assert [("before a restore" in text, "changed files" in text) for text in texts] == [(True, False), (False, True)]
+    async with Restores(swarm).leading():
+        with pytest.raises(FailedPrecondition, match="only single files of volume data"):
+            await swarm.calls.UndoRestore(UndoRestoreRequest(name=part), None)
+        assert list((await swarm.calls.UndoRestore(UndoRestoreRequest(name=whole), None)).kept) == ["data"]
 
 
 @in_virtual_time
