@@ -153,7 +153,12 @@ def _put(path: str, content: int, known: Sequence[str], wanted: str) -> None:
     """Give the volume the image's version of a file. The copy comes first, so that a full disk changes nothing."""
     if (present := _present(path)) == wanted:
         return
-    copy_file(path, content, os.lstat(path, dir_fd=content), _new_file())
+    try:
+        copy_file(path, content, os.lstat(path, dir_fd=content), _new_file())
+    except OSError:
+        # A partial copy would keep the disk full.
+        _new_file()
+        raise
     _make_directories(_from_top(path)[:-1], content)
     if present and present not in known:
         _set_aside(path)
@@ -163,14 +168,15 @@ def _put(path: str, content: int, known: Sequence[str], wanted: str) -> None:
 def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points: Sequence[str]) -> None:
     """Update the working directory from the directory with the descriptor `content`. Raises OSError.
 
-    A mount point is left alone, because replacing it would detach the new container's mount.
+    A mount point is left alone, because replacing it would detach the new container's mount. The image's files that
+    it hides stay in the list, or they would count as written.
     """
 
     def is_free(path: str) -> bool:
         return not any(f"{path}/".startswith(f"{one}/") or one.startswith(f"{path}/") for one in mount_points)
 
     old = read_listing(".")
-    found = {path: status for path, status in _walk(content) if is_free(path)}
+    found = {path: status for path, status in _walk(content) if mode is Mode.NOTE or is_free(path)}
     if mode is Mode.ADD_PROGRAMS:
         found = {path: status for path, status in found.items() if _is_new_program(path, status, old)}
     new = {
@@ -200,7 +206,8 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
     for path in stale:
         _put(path, content, known[path], new[path].digests[0])
     if mode is Mode.REPLACE:
-        _finish(content, found, Listing(image_id, settings, new), old, stale)
+        hidden = {path: entry for path, entry in old.files.items() if not is_free(path)}
+        _finish(content, found, Listing(image_id, settings, new | hidden), old, stale)
 
 
 def _is_new_program(path: str, status: os.stat_result, old: Listing) -> bool:

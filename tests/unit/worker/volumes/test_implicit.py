@@ -3,6 +3,7 @@
 import errno
 import itertools
 import os
+import shutil
 from contextlib import chdir, suppress
 from pathlib import Path
 from unittest.mock import patch
@@ -12,9 +13,10 @@ import pytest
 from flota.base.files.descriptors import Closing
 from flota.specs.volumes.implicit import IMPLICIT
 from flota.specs.volumes.kept_names import original_of
+from flota.specs.volumes.volume_labels import SINGLE_FILES
 from flota.v1.types_pb2 import Driver
 from flota.worker.volumes import implicit, refresh
-from flota.worker.volumes.refresh import ASIDE, LIST, Mode
+from flota.worker.volumes.refresh import ASIDE, LIST, NEW, Mode
 from flota.worker.volumes.store import VolumeInUse, Volumes
 
 ONE = {"same": "1", "code/app": "1", "conf": "1", "both": "1", "old": "1", "edited": "1", "shape": "1"}
@@ -118,6 +120,27 @@ def test_mount_points_stay_and_links_are_not_followed(tmp_path):
     )
 
 
+@pytest.mark.parametrize("noted_with", [(), ("conf", "code")])
+def test_the_files_of_the_image_that_a_mount_hides_are_no_writes(tmp_path, noted_with):
+    content = write(tmp_path / f"image-{id(ONE)}", ONE)
+    update(data := shutil.copytree(content, tmp_path / "data"), ONE, mode=Mode.NOTE, mount_points=noted_with)
+    for image in (ONE, TWO):
+        update(data, image, "settings", mount_points=["conf", "code"])
+        assert not implicit.has_writes(data)
+    update(data, TWO)
+    assert (read(data), read(data / ASIDE), implicit.has_writes(data)) == (TWO, {}, False)
+    update(write(data, {"conf": "mine"}), TWO, mount_points=["conf"])
+    assert implicit.has_writes(data)
+
+
+def test_a_copy_that_fills_the_disk_is_deleted(tmp_path):
+    data = used(tmp_path)
+    with patch.object(os, "ftruncate", side_effect=OSError(errno.ENOSPC, "full")), pytest.raises(OSError, match="full"):
+        update(data, TWO)
+    assert not (data / NEW).exists()
+    assert read(data).items() >= WRITES.items()
+
+
 def test_only_new_programs_arrive_beside_the_former_task(tmp_path):
     data = used(tmp_path)
     for name in ("new/file", "code/app"):
@@ -143,6 +166,7 @@ async def test_replaced_files_become_a_volume(tmp_path):
         await implicit.keep_replaced_files(volumes, "db.data")
     _, kept = volumes.all()
     assert (original_of(kept.name), read(volumes.mountpoint(kept.name))) == ("db.data", {"conf": "mine"})
+    assert SINGLE_FILES in kept.labels
 
 
 async def test_an_interrupted_carry_over_is_completed(tmp_path):
