@@ -8,9 +8,9 @@ from flota.specs.findings import Finding, Severity, at_least, by_severity
 from flota.specs.versions import File, mounted_by, named_by
 from flota.stacks.errors import one_line
 from flota.v1.findings_pb2 import FileLocation
-from flota.v1.objects_pb2 import Config, Network, Secret, Service
+from flota.v1.objects_pb2 import Config, Network, Node, Secret, Service
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
-from flota.v1.stack_pb2 import StackOrigin, StackRevision, StackSource, StackSpec
+from flota.v1.stack_pb2 import ProjectPaths, StackOrigin, StackRevision, StackSource, StackSpec
 
 if TYPE_CHECKING:
     from flota.stacks.project_files import Shipment
@@ -27,6 +27,22 @@ def storable(warnings: Iterable[str]) -> list[Finding]:
     """The findings as a revision keeps them: single lines, limited in number and length, and without hints."""
     kept = by_severity(warnings)[:_MAX_WARNINGS]
     return [finding.edited(lambda text: one_line(text[:_MAX_WARNING])) for finding in kept]
+
+
+@dataclass(frozen=True)
+class RelativeMount:
+    """A bind mount that the files give with a relative source. `service` has the stack's prefix."""
+
+    service: str
+    target: str
+    # Absolute, and as the project names it.
+    source: str
+    shown: str
+    writes: bool
+    # None if the files do not set it.
+    create_host_path: bool | None
+    # The names that the volume of this folder can have.
+    volumes: tuple[str, ...]
 
 
 @dataclass
@@ -55,6 +71,8 @@ class Stack:
     ambiguous_images: set[str] = field(default_factory=set)
     # The Compose source, which is stored with the revision.
     source: StackSource | None = None
+    # The mounts that the files give with a relative source, whether or not they are replaced.
+    relative_mounts: list[RelativeMount] = field(default_factory=list)
     # The files to ship first, if relative bind mounts are replaced.
     shipments: list[Shipment] = field(default_factory=list)
     # The data folders that have data on the deploying machine, by volume name.
@@ -70,6 +88,10 @@ class Stack:
     lists_keys: bool = True
     restarts_with: dict[str, list[str]] = field(default_factory=dict)
     origin: StackOrigin | None = None
+    project_paths: ProjectPaths | None = None
+    requires_sources: bool = False
+    # On the leader: the folders to create before the deploy, each with its node.
+    new_folders: dict[str, Node] = field(default_factory=dict)
     # The revision that a rollback restores. Its names are those of exact versions.
     restored: StackRevision | None = None
 
@@ -116,6 +138,8 @@ class Stack:
         stack.additions = dict(spec.additions)
         stack.source = spec.compose if spec.HasField("compose") else None
         stack.origin = spec.origin if spec.HasField("origin") else None
+        stack.project_paths = spec.project_paths if spec.HasField("project_paths") else None
+        stack.requires_sources = spec.requires_sources
         return stack
 
     def to_message(self) -> StackSpec:
@@ -141,6 +165,8 @@ class Stack:
             additions=self.additions,
             compose=self.source,
             origin=self.origin,
+            project_paths=self.project_paths,
+            requires_sources=self.requires_sources,
         )
 
 

@@ -38,7 +38,7 @@ def orphaned_data(
         for old in spec.task.container.mounts
         if (old.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and old.source)
         # Skip shipped files if the service may have been renamed: they hold no data to lose.
-        or (name in after and _is_shipped(stack, old))
+        or (name in after and is_shipped(stack, old))
         if _storage(old) not in map(_storage, after.get(name, ()))
     ]
     for owner, old in gone:
@@ -76,54 +76,55 @@ def _storage(mount: Mount) -> tuple[int, str, str]:
     return mount.type, mount.source, mount.volume_subpath
 
 
-def _is_shipped(stack: str, mount: Mount) -> bool:
+def is_shipped(stack: str, mount: Mount) -> bool:
+    """Whether the mount is a copy of files of the stack's project."""
     return mount.type == Mount.TYPE_IMAGE and mount.source.startswith(f"{files_repository(stack)}:")
 
 
-def _folder(mount: Mount) -> str:
+def folder_of(mount: Mount) -> str:
     """Return the data folder's path as written in the project, or "" if the mount is not a data folder."""
     top = mount.volume_labels.get(DATA_FOLDER, "")
     return f"{top}/{mount.volume_subpath}" if top and mount.volume_subpath else top
 
 
 def _replaces(new: Mount, old: Mount) -> bool:
-    folder = _folder(new)
-    is_same_folder = bool(folder) and (folder == _folder(old) or old.source.endswith(re.sub(_DOTS, "/", folder)))
+    folder = folder_of(new)
+    is_same_folder = bool(folder) and (folder == folder_of(old) or old.source.endswith(re.sub(_DOTS, "/", folder)))
     return (is_same_folder or normpath(new.target) == normpath(old.target)) and _storage(new) != _storage(old)
 
 
 def _how_to_keep(stack: str, old: Mount) -> str:
-    if not _folder(old):
+    if not folder_of(old):
         return f"write it in the file as {'an absolute path' if old.type == Mount.TYPE_BIND else 'a named volume'}"
     subpath = f" with subpath {old.volume_subpath}" if old.volume_subpath else ""
     return f"declare {old.source.removeprefix(f'{stack}_')} under volumes: and mount it{subpath} as a named volume"
 
 
 def _judge(stack: str, service: str, old: Mount, new: Mount, volumes: Collection[str]) -> OrphanedData | None:
-    if _is_shipped(stack, old):
-        if not _folder(new) or new.source in volumes:
+    if is_shipped(stack, old):
+        if not folder_of(new) or new.source in volumes:
             return None
         return OrphanedData(
             f"{old.target} changes from the project's files to the empty volume {new.source}",
-            f"{_folder(new)} has no files, so check the path; for a data folder: {_how_to_create(new.source)}",
+            f"{folder_of(new)} has no files, so check the path; for a data folder: {_how_to_create(new.source)}",
         )
     change = f"{old.target} changes from {old.source if old.type == Mount.TYPE_BIND else f'the volume {old.source}'} to"
     keep = f"to keep the former, {_how_to_keep(stack, old)}"
     drop = f"to give up its data: flota service rm {shell_words(service)}"
-    if _folder(old) and _folder(old) == _folder(new):
+    if folder_of(old) and folder_of(old) == folder_of(new):
         # The user did not edit this mount, so an existing volume does not imply consent. It may hold older data.
         return OrphanedData(f"{change} the volume {new.source}, because of the file's other mounts", f"{keep}; {drop}")
-    if (_folder(new) or _folder(old)) and new.type == Mount.TYPE_VOLUME and new.source not in ("", old.source):
+    if (folder_of(new) or folder_of(old)) and new.type == Mount.TYPE_VOLUME and new.source not in ("", old.source):
         if new.source in volumes:
             return OrphanedData(f"{change} the existing volume {new.source}")
         if new.volume_driver.options or "{{" in new.source:
             # The user cannot create such a volume by name in advance, so allow the change.
             return OrphanedData(f"{change} the volume {new.source}")
         return OrphanedData(f"{change} the empty volume {new.source}", f"{how_to_fill(new.source)}; {keep}")
-    if _is_shipped(stack, new) and new.image_writable and not old.read_only:
-        if folder := _folder(old):
+    if is_shipped(stack, new) and new.image_writable and not old.read_only:
+        if folder := folder_of(old):
             keep = f"to keep the volume, remove the project's files from {folder}, or {_how_to_keep(stack, old)}"
         return OrphanedData(f"{change} a copy of the project's files", f"{keep}; add :ro if it only reads; {drop}")
-    if _folder(old) and new.type == Mount.TYPE_BIND:
+    if folder_of(old) and new.type == Mount.TYPE_BIND:
         return OrphanedData(f"{change} {new.source} of its node", f"deploy a relative path with --ship-files; {drop}")
     return None

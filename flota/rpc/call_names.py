@@ -10,6 +10,8 @@ _ACTIONS = {
     "DecideRelease": "promoting or aborting a release",
     "PlanStackAbort": "planning the abort of a release",
     "PlanFollowing": "planning the deploy of a repository",
+    "PlanStackFolders": "planning the folders of a stack",
+    "CreateFolders": "creating the folders of a project",
     "PlanStackSync": "planning the sync of a stack",
     "CreateRunTask": "running a command in a new task",
     "CreateDebugTask": "debugging a task",

@@ -9,9 +9,12 @@ from flota.manager.homes.placement import bind_homes, homes
 from flota.manager.homes.placement.task_data import missing_on
 from flota.manager.homes.preflight.bind_sources import MAX_NODES, CheckTask, ask
 from flota.manager.homes.preflight.forecast import listed
+from flota.manager.homes.preflight.source_survey import is_within
 from flota.manager.store import ReadTables
+from flota.specs.access.ownership import STACK
 from flota.specs.findings import Finding
 from flota.specs.nodes.node_names import node_name
+from flota.specs.volumes.claims import claims_of
 from flota.specs.volumes.host_paths import required_sources
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.reboots_pb2 import MaintenancePlan, PlannedTask
@@ -56,4 +59,16 @@ async def _correct(
             planned.reason = f"no suitable node (none {'shares' if answers.having else 'has'} the bind source {paths})"
         elif planned.target in unsuitable:
             planned.target = min(map(node_name, suitable))
-    return None
+    return None if suitable or claims_of(task).written else _of_project(task, sources, tables)
+
+
+def _of_project(task: Task, sources: set[str], tables: ReadTables) -> Finding | None:
+    """Name the way out for a task that only the files of its project tie to the node."""
+    stack = tables.stacks.by_name(task.service_annotations.labels.get(STACK, ""))
+    if stack is None or not (folder := stack.origin.folder) or not all(is_within(one, folder) for one in sources):
+        return None
+    return Finding(
+        f"it waits for the node that has {', '.join(sorted(sources))}",
+        remedy="to let it run on any node, deploy its stack once with --ship-files",
+        service=task.service_annotations.name,
+    )

@@ -8,7 +8,7 @@ import hashlib
 import os
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,11 +17,12 @@ from posixpath import normpath
 from flota.base.files import path_checks
 from flota.specs.findings import DATA_FOLDER_NOT_COPIED, Finding, Severity
 from flota.specs.rules.templates import escaped
+from flota.specs.volumes.missing_source import is_named_like_file
 from flota.specs.volumes.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
 from flota.stacks.compose.canonical.mounts import RelativeSource, ResolvedDevice
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation, copy, map_of
-from flota.stacks.model import Stack
+from flota.stacks.model import RelativeMount, Stack
 from flota.stacks.project_files import (
     CONTENT,
     Origin,
@@ -37,13 +38,12 @@ from flota.stacks.translation.stack import translate
 from flota.v1.following_pb2 import DeployedStorage
 from flota.v1.types_pb2 import Mount
 
-# Names that look like files. If such a path is missing, a volume must not replace it, because a volume is a directory.
-_FILE_NAME = re.compile(
-    r"(Caddy|Core)file|[^.].*\.(db|log)"
-    r"|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|json|key|pem|php|properties|py|sh|sql|sqlite3?|toml|txt|xml|ya?ml)"
-)
 _MAX_KEY = 100
 _MAX_SUBFOLDER_TEXT = 2000
+
+
+# The mounts to replace. The value says whether the user has asked for that: only then is a writable folder shipped.
+type Replaced = Mapping[RelativeMount, bool]
 
 
 @dataclass(frozen=True)
@@ -80,14 +80,20 @@ def translate_with_files(
     *,
     building: bool | Collection[str] = False,
     preview: bool = False,
+    only: Replaced | None = None,
 ) -> Stack:
-    """Like `translate`, but with the relative bind mounts replaced. `folder` is the project's. Raises ComposeError."""
+    """Like `translate`, but with all relative bind mounts replaced, or `only` some.
+
+    `folder` is the project's. Raises ComposeError.
+    """
     tree = copy(project.tree)
     for options in (volume.get("driver_opts", {}) for volume in tree.get("volumes", {}).values()):
-        if isinstance(device := options.get("device"), ResolvedDevice):
+        if only is None and isinstance(device := options.get("device"), ResolvedDevice):
             # The nodes do not have the folder, so the deploy refuses it.
             options["device"] = device.written
-    binds = list(_binds(tree, folder, origin))
+    asked = {(one.service, one.target): is_asked for one, is_asked in (only or {}).items()}
+    entries = (one for one in _entries(tree) if only is None or (scoped(name, one[0]), one[1]["target"]) in asked)
+    binds = [_bind(*entry, folder, origin) for entry in entries]
     data, filled = _data_folders(binds, origin)
     # Folders within another data folder share its volume, so that all services see the same files.
     keys = _volume_keys({path: one for path, one in data.items() if data.keys().isdisjoint(path.parents)}, tree, name)
@@ -113,6 +119,12 @@ def translate_with_files(
             top = next(path for path in keys if bind.path.is_relative_to(path))
             bind.become_volume(keys[top], top)
             continue
+        is_asked = asked.get((scoped(name, bind.service), bind.entry["target"]), True)
+        if bind.writes and not is_asked and path_checks.is_dir(bind.path):
+            raise bind.location.error(
+                f"cannot mount {bind.shown}: the service's nodes lack this folder, and a writable one is not uploaded "
+                "unasked: add :ro if it is only read, or deploy with --ship-files; for data, use a named volume"
+            )
         if bind.path not in shipments:
             with _blaming(bind.location, bind.shown):
                 shipments[bind.path] = Shipment.of(name, bind.shown, bind.path, frozenset(filled), origin)
@@ -258,21 +270,42 @@ def _unseen_writes(binds: list[_Bind], data: dict[Path, _Bind]) -> Iterator[str]
                 break
 
 
-def _binds(tree: Map, folder: str, origin: Origin) -> Iterator[_Bind]:
+def relative_mounts(project: Project, stack: str, folder: str) -> list[RelativeMount]:
+    """List the project's relative bind mounts, without reading their paths."""
+    mounts, declared = [], set(_declared_keys(project.tree, stack))
+    for service, entry, _ in _entries(project.tree):
+        shown = _shown(entry["source"], folder)
+        volumes = tuple(scoped(stack, key) for key in _keys_of(shown) if key not in declared)
+        writes, creates = not entry.get("read_only"), entry.get("bind", {}).get("create_host_path")
+        mounts.append(
+            RelativeMount(scoped(stack, service), entry["target"], entry["source"], shown, writes, creates, volumes)
+        )
+    return mounts
+
+
+def _entries(tree: Map) -> Iterator[tuple[str, Map, SourceLocation]]:
+    """Yield each relative bind mount, with the key of its service."""
     for key, service in tree["services"].items():
         for index, entry in enumerate(service.get("volumes", ())):
-            if not isinstance(source := entry.get("source"), RelativeSource):
-                continue
-            location = SourceLocation(service["volumes"].place_of(index), ("services", key, "volumes", index))
-            relative = os.path.relpath(source, folder)
-            shown = relative if relative.partition("/")[0] in (".", "..") else f"./{relative}"
-            with _blaming(location, shown):
-                if "{{" in shown:
-                    raise ValueError("a template needs a named volume or an absolute path")
-                path = origin.inside(source)
-                if path_checks.exists(path) and not (path_checks.is_dir(path) or path_checks.is_file(path)):
-                    raise ValueError("a socket or device needs an absolute path")
-            yield _Bind(key, entry, location, path, shown)
+            if isinstance(entry.get("source"), RelativeSource):
+                place = service["volumes"].place_of(index)
+                yield key, entry, SourceLocation(place, ("services", key, "volumes", index))
+
+
+def _shown(source: str, folder: str) -> str:
+    relative = os.path.relpath(source, folder)
+    return relative if relative.partition("/")[0] in (".", "..") else f"./{relative}"
+
+
+def _bind(service: str, entry: Map, location: SourceLocation, folder: str, origin: Origin) -> _Bind:
+    shown = _shown(entry["source"], folder)
+    with _blaming(location, shown):
+        if "{{" in shown:
+            raise ValueError("a template needs a named volume or an absolute path")
+        path = origin.inside(entry["source"])
+        if path_checks.exists(path) and not (path_checks.is_dir(path) or path_checks.is_file(path)):
+            raise ValueError("a socket or device needs an absolute path")
+    return _Bind(service, entry, location, path, shown)
 
 
 def _data_folders(binds: list[_Bind], origin: Origin) -> tuple[dict[Path, _Bind], set[Path]]:
@@ -284,7 +317,7 @@ def _data_folders(binds: list[_Bind], origin: Origin) -> tuple[dict[Path, _Bind]
         is_written = any(one.writes and one.path.is_relative_to(path) for one in binds)
         with _blaming(bind.location, bind.shown):
             is_required = bind.entry.get("bind", {}).get("create_host_path") is False
-            if not path_checks.exists(path) and (is_required or _FILE_NAME.fullmatch(path.name)):
+            if not path_checks.exists(path) and (is_required or is_named_like_file(path.name)):
                 raise ValueError(
                     "the project has no such file: add it, or use secrets:, configs: or a named volume "
                     "(for a data folder, add a .gitkeep to it)"
@@ -301,14 +334,20 @@ def _data_folders(binds: list[_Bind], origin: Origin) -> tuple[dict[Path, _Bind]
 
 def _volume_keys(folders: dict[Path, _Bind], tree: Map, stack: str) -> dict[Path, str]:
     """Name each folder's volume after its path. A name that is ambiguous ends with a digest of the path."""
-    keys = {path: "-".join(re.findall(r"\w+", one.shown, re.ASCII))[:_MAX_KEY] for path, one in folders.items()}
-    uses = Counter(["", *keys.values()])
+    keys = {path: _keys_of(one.shown) for path, one in folders.items()}
+    uses = Counter(["", *(plain for plain, _ in keys.values()), *_declared_keys(tree, stack)])
+    return {path: plain if uses[plain] == 1 else unique for path, (plain, unique) in keys.items()}
+
+
+def _keys_of(shown: str) -> tuple[str, str]:
+    """Return the key of a folder's volume, and the one that it gets if that is ambiguous."""
+    key = "-".join(re.findall(r"\w+", shown, re.ASCII))[:_MAX_KEY]
+    return key, f"{key}-{hashlib.sha256(os.fsencode(shown)).hexdigest()[:8]}"
+
+
+def _declared_keys(tree: Map, stack: str) -> Iterator[str]:
     for key, entry in tree.get("volumes", {}).items():
-        uses.update({key, (entry.get("name") or key).removeprefix(scoped(stack, ""))})
-    return {
-        path: key if uses[key] == 1 else f"{key}-{hashlib.sha256(os.fsencode(folders[path].shown)).hexdigest()[:8]}"
-        for path, key in keys.items()
-    }
+        yield from {key, (entry.get("name") or key).removeprefix(scoped(stack, ""))}
 
 
 @contextmanager

@@ -50,6 +50,8 @@ def test_no_file_of_an_earlier_release_is_refused(working, deploy, monkeypatch, 
         working.run(working.cluster.put(cluster))
         ben = Caller(CALLER_USER, user="ben", serial="1", user_role=role, stacks=frozenset(probe.STACKS))
         monkeypatch.setattr("flota.rpc.interceptor.LOCAL", ben)
+        # A user's session is remote.
+        monkeypatch.setattr("flota.client.session.Session.elsewhere", True)
     results = {case: deploy(case, case) for case in probe.STACKS}
     for case, reason in {} if is_admin else NEED_AN_ADMIN.items():
         assert reason in results.pop(case).err

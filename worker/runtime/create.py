@@ -56,6 +56,7 @@ from flota.worker.runtime.storage import image_volumes, new_volumes, project_mou
 from flota.worker.runtime.storage.kept_files import carry_over
 from flota.worker.volumes import driver_mounts, implicit
 from flota.worker.volumes.filling import copy_up
+from flota.worker.volumes.project_folders import ProjectFolders
 from flota.worker.volumes.refresh import Mode, read_listing
 from flota.worker.volumes.store import Volumes
 
@@ -190,10 +191,10 @@ class Maker:
         if container.task.service_id and not container.volumes_from:
             await self._carry_over(container, paths)
             await in_thread(image_volumes.choose, container, paths, self._places(paths))
-        result = []
+        result, writer = [], _on_host(account, self._users_of(container))
         for number, mount in enumerate(spec.mounts):
             if mount.type == Mount.TYPE_BIND:
-                result.append(await network_shares.call(Path(mount.source), partial(self._bind, mount)))
+                result.append(await network_shares.call(Path(mount.source), partial(self._bind, mount, writer)))
                 await network_shares.until_it_answers(Path(mount.source))
             elif mount.type == Mount.TYPE_TMPFS:
                 result.append(mount_config.tmpfs(mount))
@@ -239,7 +240,9 @@ class Maker:
     def _places(self, paths: ContainerPaths) -> image_volumes.Places:
         return image_volumes.Places(paths.state.parent, self.volumes.directory)
 
-    def _bind(self, mount: Mount) -> HostMount:
+    def _bind(self, mount: Mount, writer: Account) -> HostMount:
+        if not mount.read_only:
+            ProjectFolders(self.volumes.directory).give(mount.source, writer.uid, writer.gid)
         return mount_config.bind(engine_socket.redirected(mount, self.docker_socket))
 
     async def _image(

@@ -111,6 +111,7 @@ async def deploy(
     if not plan:
         await actions.check_applied(session, stack)
     shown = warn_of_files(stack.warnings)
+    stack.requires_sources = not detach
     source = ", ".join(choice.paths)
     options = Options(
         prune, resolve_image, with_registry_auth, detach, stall_timeout, source, on_failure=on_failure or ""
@@ -118,10 +119,10 @@ async def deploy(
     if taking_over:
         await take_over(session, stack, options, Flags(choice.paths, plan, yes, building, shipping, quiet))
         return
-    if plan or shipping or stack.builds:
+    if plan or stack.shipments or stack.builds:
         # The deploy itself checks this too, but only after the uploads and builds.
         await check_not_handed_back(session, stack.name)
-    if shipping:
+    if stack.shipments or stack.local_data:
         await ship_files(session, stack, preview=plan)
     if plan:
         made, findings = await actions.plan(session, stack, options)

@@ -44,7 +44,8 @@ async def diff(
     """
     choice = await choose(session, files, env_files, name)
     stack = await prepare(session, choice, profiles, preview=True, shipping=shipping)
+    stack.requires_sources = True
     shown = warn_of_files(stack.warnings)
-    if shipping:
+    if stack.shipments or stack.local_data:
         await ship_files(session, stack, preview=True)
     show_plan(*await plan(session, stack, Options(prune=prune)), form, shown)

@@ -1,4 +1,4 @@
-"""Makes the stack that a deploy or its plan sends: from the chosen files, with the builds that it needs."""
+"""Makes the stack that a deploy or its plan sends: from the chosen files, with the mounts and builds that it needs."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -10,6 +10,7 @@ from flota.stacks.model import Stack
 from flota.terminal.session import Session
 from flota.v1.stack_pb2 import StackOrigin
 lazy from flota.client.stacks.needed_builds import check_can_build, keep_built_images, needed_builds
+lazy from flota.terminal.stacks import project_paths
 lazy from flota.terminal.stacks.shipping import read_storage
 
 
@@ -37,8 +38,18 @@ async def prepare(
         taking_over=taking_over,
         storage_of=await read_storage(session) if shipping else None,
     )
-    # A take-over gets its images from Docker.
-    stack = load(building=building if building or taking_over else ())
+    # A take-over gets its images and its folders from Docker.
+    load = partial(load, building=building if building or taking_over else ())
+    stack, paths = load(), None
+    if stack.relative_mounts and not (shipping or taking_over):
+        storage_of = await read_storage(session)
+        storage = storage_of(stack.name)
+        if replaced := project_paths.replaced_before(stack, storage):
+            stack = load(replaced=replaced, storage_of=storage_of)
+        paths = project_paths.describe_new(stack, storage, replaced, choice.paths[0])
+        more = await project_paths.to_replace(session, stack, paths)
+        load = partial(load, replaced=more | replaced, storage_of=storage_of)
+        stack = load() if more else stack
     if stack.unbuilt and not taking_over:
         if needed := await needed_builds(session, stack, asks_registries=resolve_image != "never"):
             if not preview:
@@ -46,4 +57,5 @@ async def prepare(
             stack = load(building=needed)
         await keep_built_images(session, stack)
     stack.origin = StackOrigin(folder=project_folder(choice.paths[0]), reads_overrides=choice.reads_overrides)
+    stack.project_paths = paths
     return stack

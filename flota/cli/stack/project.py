@@ -20,7 +20,7 @@ lazy from flota.stacks.model import Stack
 lazy from flota.stacks.source import source_of
 lazy from flota.stacks.translation.names import check_stack_name
 lazy from flota.stacks.translation.objects import use_sources
-lazy from flota.stacks.translation.relative_mounts import translate_with_files
+lazy from flota.stacks.translation.relative_mounts import Replaced, relative_mounts, translate_with_files
 lazy from flota.stacks.translation.stack import translate
 lazy from flota.terminal.stacks.shipping import LocalFolder
 lazy from flota.v1.following_pb2 import DeployedStorage
@@ -29,7 +29,7 @@ ship_option = click.option(
     "--ship-files",
     "shipping",
     is_flag=True,
-    help="Send the files of relative bind mounts to the nodes, and keep their data folders in volumes.",
+    help="Send the files of all relative bind mounts to the nodes, and keep their data folders in volumes.",
 )
 
 
@@ -93,32 +93,34 @@ def load_stack(
     building: bool | Collection[str] = False,
     preview: bool = False,
     shipping: bool = False,
+    replaced: Replaced | None = None,
     taking_over: bool = False,
     storage_of: Callable[[str], DeployedStorage] | None = None,
 ) -> Stack:
     """The stack that the files describe, with its builds if images are to be built. Raises CommandFailed.
 
     `sources` are the files, if they have been read. Without a `name`, the files give it.
-    With `shipping`, `storage_of` returns what a stack of that name has in the swarm.
+    `shipping` replaces all relative bind mounts, and `replaced` some. For both, `storage_of` returns what a stack of
+    that name has in the swarm.
     """
     sources = sources or read_sources(paths)
     try:
         project = project_of(paths, sources, env_files, profiles, name or "")
-        own = name or project.name
-        if shipping:
-            # Do not store the Compose source: the dashboard's editor would resolve its relative paths on a node.
-            folder = project_folder(paths[0])
+        own, folder = check_stack_name(name or project.name), project_folder(paths[0])
+        if shipping or replaced:
             storage = storage_of(own) if storage_of else None
             stack = translate_with_files(
-                project, check_stack_name(own), folder, LocalFolder(folder), storage, building=building, preview=preview
+                project, own, folder, LocalFolder(folder), storage, building=building, preview=preview, only=replaced
             )
         else:
-            stack = translate(project, check_stack_name(own), building=building, preview=preview)
+            stack = translate(project, own, building=building, preview=preview)
+        stack.relative_mounts = relative_mounts(project, own, folder)
         if taking_over:
             use_sources(stack.name, stack.secrets, project)
         # Do not store text from a pipe as the source: it may be decrypted, or have its variables substituted.
-        if not (preview or shipping) and all(path != "-" and path_checks.is_file(path) for path in paths):
-            stack.source = source_of(sources, project_folder(paths[0]), profiles, project, stack)
+        # Nor store it with replaced mounts: the dashboard's editor would resolve their relative paths on a node.
+        if not (preview or shipping or replaced) and all(path != "-" and path_checks.is_file(path) for path in paths):
+            stack.source = source_of(sources, folder, profiles, project, stack)
         return stack
     except ComposeError as error:
         raise CommandFailed(diagnostic_of(error)) from None

@@ -44,6 +44,7 @@ _PHRASES = {
     "PauseUpdate": "pause the update of service {}",
     "PlanFollowing": "read the plan of a repository for stack {}",
     "PlanStackAbort": "plan the abort of the release of stack {}",
+    "PlanStackFolders": "plan the folders of stack {}",
     "PlanStackInParts": "plan stack {}",
     "PlanStackSync": "plan the sync of stack {}",
     "PromoteUpdate": "promote the update of service {}",

@@ -1,11 +1,21 @@
 """Docker's own paths, and the advice for a bind mount whose source does not exist."""
 
 import posixpath
+import re
 
 DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
 FLOTA_SOCKET = "/run/flota/docker.sock"
 _DOCKER_STATE, _FLOTA_STATE = "/var/lib/docker", "/var/lib/flota"
 SOCKET_CONTROL = "gives control of its node, and on a manager of the whole swarm, even if it is read-only"
+_FILE_NAME = re.compile(
+    r"(Caddy|Core)file|[^.].*\.(db|log)"
+    r"|.*\.(cfg|cnf|conf|crt|env|htpasswd|ini|json|key|pem|php|properties|py|sh|sql|sqlite3?|toml|txt|xml|ya?ml)"
+)
+
+
+def is_named_like_file(path: str) -> bool:
+    """Whether a missing path is probably a file, so that no folder or volume may take its place."""
+    return bool(_FILE_NAME.fullmatch(posixpath.basename(path)))
 
 
 def has_docker_socket(source: str) -> bool:

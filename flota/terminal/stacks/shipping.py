@@ -1,4 +1,4 @@
-"""`--ship-files`: ships a local folder's mounted files as images, as git sync does for a commit."""
+"""Ships a local folder's mounted files as images, as git sync does for a commit."""
 
 import os
 import stat

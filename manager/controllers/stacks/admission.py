@@ -14,7 +14,7 @@ from functools import partial
 from flota.manager.access.audit import supplied_by
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
-from flota.manager.controllers.stacks import evidence, lock, members, queues, release, supplied_inputs
+from flota.manager.controllers.stacks import evidence, lock, members, new_folders, queues, release, supplied_inputs
 from flota.manager.controllers.stacks.findings import limited, of_deploy, remember_notes
 from flota.manager.controllers.stacks.former_leaders import check_resumable
 from flota.manager.controllers.stacks.history import revisions
@@ -49,6 +49,7 @@ from flota.stacks.difference import Baseline, differing_fields
 from flota.stacks.errors import one_line
 from flota.stacks.model import StackState
 from flota.stacks.plan import Step
+from flota.v1.objects_pb2 import BindHome
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import (
     ON_FAILURE_HOLD,
@@ -122,6 +123,8 @@ class Submission:
     _explicit_restarts: Mapping[str, bool] = field(default_factory=dict, init=False)
     _external_secrets: Sequence[str] | None = field(default=None, init=False)
     _origin: StackOrigin | None = field(default=None, init=False)
+    # The homes of the folders that this request has created.
+    _new_homes: list[BindHome] = field(default_factory=list, init=False)
     # The volumes of the stack's history, and those of this request.
     _past_mounts: stack_volumes.Mounts = field(default_factory=dict, init=False)
     _new_mounts: stack_volumes.Mounts = field(default_factory=dict, init=False)
@@ -189,6 +192,8 @@ class Submission:
             )
         if findings:
             await asyncio.to_thread(add_findings, changes, findings)
+        await new_folders.create(self.op, planned.stack)
+        self._new_homes = list(new_folders.homes(planned.stack))
         await self._accept(run, planned.state, changes, findings, await self._note_for_following(planned, findings))
 
     async def _check_inputs(self, planned: Planned) -> InputCheck:
@@ -368,6 +373,7 @@ class Submission:
         elif self._origin is not None and supports(tx.cluster, STACK_ORIGIN):
             stack.origin.CopyFrom(self._origin)
         stack_volumes.record(tx, stack, self._past_mounts, self._new_mounts)
+        new_folders.record(tx, self._new_homes)
         stack.run_id = run.id
         stack.release.CopyFrom(run.release)
         (tx.create if stored is None else tx.update)(stack)

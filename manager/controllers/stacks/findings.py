@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 from collections.abc import Iterable
 
+from flota.manager.controllers.stacks import new_folders
 from flota.manager.controllers.stacks.planning import Planned
 from flota.manager.controllers.stacks.rotations import of_versions
 from flota.manager.controllers.stacks.scheduled_jobs import unexpected_runs
@@ -26,6 +27,8 @@ async def of_deploy(store: Store, tx: Transaction, op: Operation, planned: Plann
     """Check a plan that has been applied to the trial `tx`."""
     forecast = await of_changes(tx, op, await asyncio.to_thread(_all_services, tx, planned), is_deploy=True)
     stack = planned.stack
+    # The nodes lack these paths only until the deploy is accepted.
+    forecast = [*(one for one in forecast if one.item not in stack.new_folders), *new_folders.notes(stack)]
     shown = set((tx.stacks.by_name(stack.name) or Stack()).shown_notes)
     rotated = [*await of_versions(store, tx, planned.plan, planned.state), *withdrawn_certificates(store, tx)]
     located = map(stack.located, (*forecast, *await _of_kept_logins(tx, planned)))

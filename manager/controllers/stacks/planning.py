@@ -379,6 +379,11 @@ def check_name(name: str) -> None:
         raise InvalidArgument(error.of("stack name")) from None
 
 
+def check_services(name: str, specs: Sequence[ServiceSpec]) -> None:
+    """Validate some services of a stack, as its plan would. Raises InvalidArgument."""
+    _check(Stack(name, list(specs)))
+
+
 def _check(stack: Stack) -> None:
     """Validate the stack's size, names, labels and specs before planning. Raises InvalidArgument."""
     check_name(stack.name)

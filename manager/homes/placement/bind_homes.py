@@ -73,7 +73,7 @@ def _home_of_replicas(path: str, task: Task, service: Service, tables: ReadTable
         return stored
     if sum(map(_runs, filter(is_replica, tasks))) < max(replicas_of(service), 2):
         return None
-    return BindHome(id=_id_of(name, path), service=name, path=path, node_id=node.id, hostname=node_name(node))
+    return home_on(node, name, path)
 
 
 def _devices(task: Task, tables: ReadTables) -> Iterator[Mount]:
@@ -106,6 +106,12 @@ def _home_in_stack(path: str, task: Task, service: Service, tables: ReadTables, 
 
 def stored_home(service_name: str, path: str, tables: ReadTables) -> BindHome | None:
     return tables.bind_homes.get(_id_of(service_name, path))
+
+
+def home_on(node: Node, service_name: str, path: str) -> BindHome:
+    """Return the record that makes the node the home of a service's bind source."""
+    id = _id_of(service_name, path)
+    return BindHome(id=id, service=service_name, path=path, node_id=node.id, hostname=node_name(node))
 
 
 def _id_of(service_name: str, path: str) -> str:
@@ -152,7 +158,7 @@ def _home(path: str, task: Task, service: Service, tables: ReadTables) -> BindHo
     is_current = stored is not None and any(_runs(one) and one.node_id == stored.node_id for one in ran)
     if last is None or is_current or (node := tables.nodes.get(last.node_id)) is None:
         return stored
-    return BindHome(id=_id_of(name, path), service=name, path=path, node_id=node.id, hostname=node_name(node))
+    return home_on(node, name, path)
 
 
 def _runs(task: Task) -> bool:

@@ -54,6 +54,7 @@ RULES = (
     Rule(FILES,   files.shared_network,                    DEPLOY),
     Rule(FILES,   files.applied_keys,                      DEPLOY),
     Rule(FILES,   storage.external_volumes,                DEPLOY),
+    Rule(FILES,   storage.bind_sources,                    DEPLOY),
 
     Rule(PLAN,    services.built_images_exist,                                           OF_STACK),
     Rule(PLAN,    storage.pruned_files,                    DEPLOY),

@@ -4,8 +4,9 @@ import asyncio
 
 from flota.manager.access.permissions import is_admin
 from flota.manager.homes.placement import shared_volumes
-from flota.manager.homes.preflight import failovers
+from flota.manager.homes.preflight import failovers, missing_sources, project_folders
 from flota.manager.homes.preflight.external_volumes import judge as judge_external_volumes
+from flota.manager.homes.preflight.source_survey import Survey
 from flota.manager.operations.admission.image_volumes import (
     FilesAtRisk,
     check_files_kept,
@@ -30,6 +31,7 @@ from flota.stacks.orphaned_data import OrphanedData, orphaned_data
 from flota.stacks.records import CONVERGED
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.stack_pb2 import ProjectPaths
 from flota.v1.types_pb2 import TaskState
 
 
@@ -49,6 +51,32 @@ async def external_volumes(proposal: Proposal) -> None:
         files.stack.unapplied |= verdict.entries
     if verdict.refusal:
         raise ShownInPlan(verdict.refusal)
+
+
+@whole
+async def bind_sources(proposal: Proposal) -> None:
+    """Refuse a new bind mount whose source is missing, unless it is a folder of the project that a node can create."""
+    tx, op, files = proposal.tx, proposal.op, proposal.files
+    assert files is not None
+    # Only an admin may learn about the nodes' paths, or create one. Others may add no bind mount.
+    if op.check_task is None or not is_admin(op.caller_in(tx)):
+        return
+    stack, survey = files.stack, Survey(tx, op.check_task)
+    project = stack.project_paths or ProjectPaths()
+    verdict = await project_folders.judge(stack.services, project, survey)
+    refusals = verdict.refusals
+    if not refusals:
+        # The nodes have changed since the client asked, or the image's platforms exclude some.
+        refusals += [
+            f"no node that may run {name} has {path} or its project: deploy again, or add --ship-files"
+            for name, path in verdict.replaced
+        ]
+    of_project = {path.source for path in project.paths}
+    if stack.requires_sources and (why := await missing_sources.refusal(stack.services, of_project, survey)):
+        refusals.append(why)
+    stack.new_folders = verdict.new_folders
+    if refusals:
+        raise ShownInPlan("; ".join(refusals))
 
 
 @each_removed

@@ -296,6 +296,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_stack__pb2.PlanStackRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
                 _registered_method=True)
+        self.PlanStackFolders = channel.unary_unary(
+                '/flota.v1.Control/PlanStackFolders',
+                request_serializer=flota_dot_v1_dot_stack__pb2.PlanStackFoldersRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackFoldersResponse.FromString,
+                _registered_method=True)
         self.QueueForStack = channel.unary_unary(
                 '/flota.v1.Control/QueueForStack',
                 request_serializer=flota_dot_v1_dot_stack__pb2.QueueForStackRequest.SerializeToString,
@@ -761,6 +766,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PlanStackFolders(self, request, context):
+        """Asks the nodes for the paths of a project, and changes nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def QueueForStack(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -1191,6 +1203,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.PlanStack,
                     request_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackRequest.FromString,
                     response_serializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.SerializeToString,
+            ),
+            'PlanStackFolders': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanStackFolders,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackFoldersRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.PlanStackFoldersResponse.SerializeToString,
             ),
             'QueueForStack': grpc.unary_unary_rpc_method_handler(
                     servicer.QueueForStack,
@@ -2710,6 +2727,33 @@ class Control:
             '/flota.v1.Control/PlanStack',
             flota_dot_v1_dot_stack__pb2.PlanStackRequest.SerializeToString,
             flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanStackFolders(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/PlanStackFolders',
+            flota_dot_v1_dot_stack__pb2.PlanStackFoldersRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.PlanStackFoldersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -103,6 +103,8 @@ class ControlStub:
     GetStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.GetStackRequest, _stack_pb2.GetStackResponse]
     """Stacks (stack.proto). A run is accepted whole or not at all, and the leader executes it."""
     PlanStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]
+    PlanStackFolders: _grpc.UnaryUnaryMultiCallable[_stack_pb2.PlanStackFoldersRequest, _stack_pb2.PlanStackFoldersResponse]
+    """Asks the nodes for the paths of a project, and changes nothing."""
     QueueForStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.QueueForStackRequest, _stack_pb2.QueueForStackResponse]
     ApplyStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]
     PlanStackInParts: _grpc.StreamUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]
@@ -206,6 +208,8 @@ class ControlAsyncStub(ControlStub):
     GetStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.GetStackRequest, _stack_pb2.GetStackResponse]  # type: ignore[assignment]
     """Stacks (stack.proto). A run is accepted whole or not at all, and the leader executes it."""
     PlanStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]  # type: ignore[assignment]
+    PlanStackFolders: _aio.UnaryUnaryMultiCallable[_stack_pb2.PlanStackFoldersRequest, _stack_pb2.PlanStackFoldersResponse]  # type: ignore[assignment]
+    """Asks the nodes for the paths of a project, and changes nothing."""
     QueueForStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.QueueForStackRequest, _stack_pb2.QueueForStackResponse]  # type: ignore[assignment]
     ApplyStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]  # type: ignore[assignment]
     PlanStackInParts: _aio.StreamUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]  # type: ignore[assignment]
@@ -612,6 +616,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _stack_pb2.PlanStackRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_stack_pb2.PlanStackResponse, _abc.Awaitable[_stack_pb2.PlanStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PlanStackFolders(
+        self,
+        request: _stack_pb2.PlanStackFoldersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.PlanStackFoldersResponse, _abc.Awaitable[_stack_pb2.PlanStackFoldersResponse]]:
+        """Asks the nodes for the paths of a project, and changes nothing."""
 
     @_abc_1.abstractmethod
     def QueueForStack(

@@ -3872,7 +3872,9 @@ Global___VolumeSwap: _TypeAlias = VolumeSwap  # noqa: Y015
 
 @_typing.final
 class BindHome(_message.Message):
-    """BindHome is the node on which the only writer of a bind mount, or all replicas, ran last. It outlives the service."""
+    """BindHome is the node on which the only writer of a bind mount, or all replicas, ran last. It outlives the service.
+    A folder that a deploy has created has one at once, for each service that mounts it.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -233,10 +233,14 @@ class StackSpec(_message.Message):
     LISTS_KEYS_FIELD_NUMBER: _builtins.int
     RESTARTS_WITH_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
+    PROJECT_PATHS_FIELD_NUMBER: _builtins.int
+    REQUIRES_SOURCES_FIELD_NUMBER: _builtins.int
     lists_unapplied: _builtins.bool
     """Set by clients from 0.11.0 on. Older ones report `unapplied` only among the warnings."""
     lists_keys: _builtins.bool
     """Set by clients from 0.12.0 on, which list those keys here or in `unapplied`."""
+    requires_sources: _builtins.bool
+    """Refuse a new mount of a source that no node has. Without it, the deploy only warns."""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
         """In the order of their deployment."""
@@ -299,6 +303,10 @@ class StackSpec(_message.Message):
     def origin(self) -> Global___StackOrigin:
         """Set by the command line from 0.12.0 on. Other deploys leave Stack.origin as it is."""
 
+    @_builtins.property
+    def project_paths(self) -> Global___ProjectPaths:
+        """The relative sources of the bind mounts in `services`. The leader has a node create the missing folders."""
+
     def __init__(
         self,
         *,
@@ -321,14 +329,79 @@ class StackSpec(_message.Message):
         lists_keys: _builtins.bool = ...,
         restarts_with: _abc.Mapping[_builtins.str, Global___StackSpec.Services] | None = ...,
         origin: Global___StackOrigin | None = ...,
+        project_paths: Global___ProjectPaths | None = ...,
+        requires_sources: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "origin", b"origin"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["compose", b"compose", "origin", b"origin", "project_paths", b"project_paths"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "applied_keys", b"applied_keys", "behind_traefik", b"behind_traefik", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_keys", b"lists_keys", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "origin", b"origin", "restarts_with", b"restarts_with", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "applied_keys", b"applied_keys", "behind_traefik", b"behind_traefik", "compose", b"compose", "configs", b"configs", "explicit_restarts", b"explicit_restarts", "external", b"external", "lists_keys", b"lists_keys", "lists_unapplied", b"lists_unapplied", "locations", b"locations", "networks", b"networks", "notes", b"notes", "origin", b"origin", "project_paths", b"project_paths", "requires_sources", b"requires_sources", "restarts_with", b"restarts_with", "secrets", b"secrets", "services", b"services", "unapplied", b"unapplied", "unnamed_replicas", b"unnamed_replicas", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StackSpec: _TypeAlias = StackSpec  # noqa: Y015
+
+@_typing.final
+class ProjectPaths(_message.Message):
+    """ProjectPaths is what a client knows of the paths that its Compose files give as relative ones."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Path(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SOURCE_FIELD_NUMBER: _builtins.int
+        HAS_CONTENT_FIELD_NUMBER: _builtins.int
+        IS_FILE_FIELD_NUMBER: _builtins.int
+        HAS_VOLUME_FIELD_NUMBER: _builtins.int
+        MUST_EXIST_FIELD_NUMBER: _builtins.int
+        source: _builtins.str
+        """As in the mounts: absolute."""
+        has_content: _builtins.bool
+        """The client has a file there, or a folder with more than placeholders."""
+        is_file: _builtins.bool
+        has_volume: _builtins.bool
+        """A volume exists that has replaced this folder."""
+        must_exist: _builtins.bool
+        """It must not be created: it has `create_host_path: false`, or leads through a dangling link."""
+        def __init__(
+            self,
+            *,
+            source: _builtins.str = ...,
+            has_content: _builtins.bool = ...,
+            is_file: _builtins.bool = ...,
+            has_volume: _builtins.bool = ...,
+            must_exist: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["has_content", b"has_content", "has_volume", b"has_volume", "is_file", b"is_file", "must_exist", b"must_exist", "source", b"source"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    COMPOSE_FILE_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    compose_file: _builtins.str
+    """A node that has this path has the project. Empty in a remote session."""
+    node_id: _builtins.str
+    """The node whose socket the client uses. Empty in a remote session."""
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProjectPaths.Path]: ...
+    def __init__(
+        self,
+        *,
+        compose_file: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        paths: _abc.Iterable[Global___ProjectPaths.Path] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compose_file", b"compose_file", "node_id", b"node_id", "paths", b"paths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProjectPaths: _TypeAlias = ProjectPaths  # noqa: Y015
 
 @_typing.final
 class StackOrigin(_message.Message):
@@ -1792,6 +1865,77 @@ class PlanStackResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PlanStackResponse: _TypeAlias = PlanStackResponse  # noqa: Y015
+
+@_typing.final
+class PlanStackFoldersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    PROJECT_PATHS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def services(self) -> _containers.RepeatedCompositeFieldContainer[_specs_pb2.ServiceSpec]:
+        """The services that have a bind mount of one of the paths."""
+
+    @_builtins.property
+    def project_paths(self) -> Global___ProjectPaths: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        services: _abc.Iterable[_specs_pb2.ServiceSpec] | None = ...,
+        project_paths: Global___ProjectPaths | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["project_paths", b"project_paths"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "project_paths", b"project_paths", "services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlanStackFoldersRequest: _TypeAlias = PlanStackFoldersRequest  # noqa: Y015
+
+@_typing.final
+class PlanStackFoldersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Use(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SERVICE_FIELD_NUMBER: _builtins.int
+        SOURCE_FIELD_NUMBER: _builtins.int
+        service: _builtins.str
+        source: _builtins.str
+        def __init__(
+            self,
+            *,
+            service: _builtins.str = ...,
+            source: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service", "source", b"source"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REPLACED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def replaced(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlanStackFoldersResponse.Use]:
+        """The new bind mounts that the client must replace with shipped files or a volume. Empty unless it is an admin."""
+
+    def __init__(
+        self,
+        *,
+        replaced: _abc.Iterable[Global___PlanStackFoldersResponse.Use] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["replaced", b"replaced"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlanStackFoldersResponse: _TypeAlias = PlanStackFoldersResponse  # noqa: Y015
 
 @_typing.final
 class ApplyStackRequest(_message.Message):

@@ -65,6 +65,11 @@ class VolumeTransfersStub:
                 request_serializer=flota_dot_v1_dot_volume__transfers__pb2.CheckTaskRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_volume__transfers__pb2.CheckTaskResponse.FromString,
                 _registered_method=True)
+        self.CreateFolders = channel.unary_unary(
+                '/flota.v1.VolumeTransfers/CreateFolders',
+                request_serializer=flota_dot_v1_dot_volume__transfers__pb2.CreateFoldersRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_volume__transfers__pb2.CreateFoldersResponse.FromString,
+                _registered_method=True)
         self.FetchImage = channel.unary_unary(
                 '/flota.v1.VolumeTransfers/FetchImage',
                 request_serializer=flota_dot_v1_dot_volume__transfers__pb2.FetchImageRequest.SerializeToString,
@@ -116,6 +121,13 @@ class VolumeTransfersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateFolders(self, request, context):
+        """Creates the missing folders of a project, and later gives each to the user of its first writer. Idempotent.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def FetchImage(self, request, context):
         """Prefetches the image of a task that is about to move to the node with its volume.
         """
@@ -155,6 +167,11 @@ def add_VolumeTransfersServicer_to_server(servicer, server):
                     servicer.CheckTask,
                     request_deserializer=flota_dot_v1_dot_volume__transfers__pb2.CheckTaskRequest.FromString,
                     response_serializer=flota_dot_v1_dot_volume__transfers__pb2.CheckTaskResponse.SerializeToString,
+            ),
+            'CreateFolders': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateFolders,
+                    request_deserializer=flota_dot_v1_dot_volume__transfers__pb2.CreateFoldersRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_volume__transfers__pb2.CreateFoldersResponse.SerializeToString,
             ),
             'FetchImage': grpc.unary_unary_rpc_method_handler(
                     servicer.FetchImage,
@@ -325,6 +342,33 @@ class VolumeTransfers:
             '/flota.v1.VolumeTransfers/CheckTask',
             flota_dot_v1_dot_volume__transfers__pb2.CheckTaskRequest.SerializeToString,
             flota_dot_v1_dot_volume__transfers__pb2.CheckTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateFolders(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.VolumeTransfers/CreateFolders',
+            flota_dot_v1_dot_volume__transfers__pb2.CreateFoldersRequest.SerializeToString,
+            flota_dot_v1_dot_volume__transfers__pb2.CreateFoldersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -43,6 +43,8 @@ class VolumeTransfersStub:
     """NAME becomes NAME.copy."""
     CheckTask: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.CheckTaskRequest, _volume_transfers_pb2.CheckTaskResponse]
     """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing."""
+    CreateFolders: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.CreateFoldersRequest, _volume_transfers_pb2.CreateFoldersResponse]
+    """Creates the missing folders of a project, and later gives each to the user of its first writer. Idempotent."""
     FetchImage: _grpc.UnaryUnaryMultiCallable[_volume_transfers_pb2.FetchImageRequest, _volume_transfers_pb2.FetchImageResponse]
     """Prefetches the image of a task that is about to move to the node with its volume."""
 
@@ -61,6 +63,8 @@ class VolumeTransfersAsyncStub(VolumeTransfersStub):
     """NAME becomes NAME.copy."""
     CheckTask: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.CheckTaskRequest, _volume_transfers_pb2.CheckTaskResponse]  # type: ignore[assignment]
     """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing."""
+    CreateFolders: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.CreateFoldersRequest, _volume_transfers_pb2.CreateFoldersResponse]  # type: ignore[assignment]
+    """Creates the missing folders of a project, and later gives each to the user of its first writer. Idempotent."""
     FetchImage: _aio.UnaryUnaryMultiCallable[_volume_transfers_pb2.FetchImageRequest, _volume_transfers_pb2.FetchImageResponse]  # type: ignore[assignment]
     """Prefetches the image of a task that is about to move to the node with its volume."""
 
@@ -112,6 +116,14 @@ class VolumeTransfersServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_volume_transfers_pb2.CheckTaskResponse, _abc.Awaitable[_volume_transfers_pb2.CheckTaskResponse]]:
         """FAILED_PRECONDITION if the node lacks a path or a device that the task needs. Changes nothing."""
+
+    @_abc_1.abstractmethod
+    def CreateFolders(
+        self,
+        request: _volume_transfers_pb2.CreateFoldersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_volume_transfers_pb2.CreateFoldersResponse, _abc.Awaitable[_volume_transfers_pb2.CreateFoldersResponse]]:
+        """Creates the missing folders of a project, and later gives each to the user of its first writer. Idempotent."""
 
     @_abc_1.abstractmethod
     def FetchImage(

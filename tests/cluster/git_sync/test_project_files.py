@@ -74,8 +74,9 @@ def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
         shop.flota("stack", "rollback", "shop")
         assert on_all_nodes("cat /page") == ["two"] * 2
 
-        with pytest.raises(Exception, match="with --ship-files"):
-            shop.flota(*deploy)
+        # The mounts stay as they are without the option.
+        shop.flota(*deploy)
+        assert on_all_nodes("cat /page") == ["three"] * 2
         assert "to a copy of the project's files" in shop.fails(commit({".gitignore": ""}))
         assert (shop.tasks("db"), shop.flota("exec", "shop_db", "cat", "/data/table")) == (db, "orders,more")
 

@@ -100,6 +100,18 @@ async def preview_drain(world, node_id):
     return "\n".join(await of_drain(world.store, node, plan, world.check_task))
 
 
+@pytest.mark.parametrize(("folder", "is_named"), [("/etc", True), ("/srv/shop", False)])
+@on_virtual_time
+async def test_a_drain_that_waits_for_files_of_the_project_names_shipping(folder, is_named):
+    async with swarm() as world:
+        world.with_path = {first := min(world.agents)}
+        spec = world.servers.stack_of(file(web=f"volumes: [{CERTIFICATES}]"))
+        spec.origin.folder = folder
+        await world.submit("ApplyStack", DeployInput(spec=spec))
+        await asyncio.sleep(150)
+        assert ("once with --ship-files" in await preview_drain(world, first)) == is_named
+
+
 @on_virtual_time
 async def test_a_drain_waits_until_another_node_has_the_bind_source():
     async with swarm() as world:

@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from flota.base.background import to_the_end
@@ -15,6 +17,8 @@ from flota.v1.volume_transfers_pb2 import (
     AdoptCopyResponse,
     CheckTaskRequest,
     CheckTaskResponse,
+    CreateFoldersRequest,
+    CreateFoldersResponse,
     FetchImageRequest,
     FetchImageResponse,
     MeasureVolumesRequest,
@@ -28,8 +32,10 @@ from flota.v1.volume_transfers_pb2 import (
 )
 from flota.worker.images.store import ImageStore
 from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.filesystem import network_shares
 from flota.worker.volumes import disk_errors, failure_marks, idle_snapshots, space
 from flota.worker.volumes.copy_store import Copies, copy_name
+from flota.worker.volumes.project_folders import ProjectFolders
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import incoming, journal, requirements, resumption, sessions, tree
 from flota.worker.volumes.transfer.mirror import has_reflinks
@@ -163,6 +169,18 @@ class TransferCalls:
             response = await asyncio.to_thread(requirements.describe, request, self._has_written)
             response.shared_sources.extend(shared)
             return response
+
+    async def CreateFolders(self, request: CreateFoldersRequest, context: Any) -> CreateFoldersResponse:
+        """Create the missing folders of a project."""
+        folders = ProjectFolders(self._volumes.directory)
+        for path in request.paths:
+            if not path.startswith("/") or "\0" in path:
+                raise InvalidArgument.of("folder", path, "an absolute path is needed")
+            try:
+                await network_shares.call(Path(path), partial(folders.create, path))
+            except OSError as error:
+                raise FailedPrecondition(f"cannot create {path}: {error.strerror}") from None
+        return CreateFoldersResponse()
 
     async def FetchImage(self, request: FetchImageRequest, context: Any) -> FetchImageResponse:
         """Fetch an image in the same way as a task would."""
