@@ -47,7 +47,7 @@ class RebootCalls(ControlBase):
         else:
             plan = await plan_reboot(store, self._clock, node, self.reboot_facts(), unattended=False)
             plan.refusal = self._why_stopped(store.trial(), {node.id}) or plan.refusal
-            findings = await node_findings.of_reboot(store, node, plan, self._operations.check_task)
+            findings = await node_findings.of_reboot(store, node, plan)
         plan.findings.CopyFrom(to_message(findings))
         return plan
 

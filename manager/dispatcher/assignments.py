@@ -556,6 +556,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.saved_volumes != new.saved_volumes
         or old.implicit_mounts != new.implicit_mounts
         or old.inherited_volumes.makes_volumes != new.inherited_volumes.makes_volumes
+        or old.inherited_volumes.keeps_shipped_files != new.inherited_volumes.keeps_shipped_files
         or old.must_listen != new.must_listen
         or old.declares_ports != new.declares_ports
         or old.awaited_ports != new.awaited_ports

@@ -24,6 +24,8 @@ from flota.specs.volumes.backup_rules import mount_of
 from flota.specs.volumes.claims import Kind, claims_in, claims_of, volume_kind
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.failover import may_leave
+from flota.specs.volumes.image_volumes import is_given_up, mount_at
+from flota.specs.volumes.shipped_files import shipped_at
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import Mount, TaskState
@@ -47,14 +49,24 @@ def ended_files(tables: ReadTables, change: Change) -> Iterator[Finding]:
 
 
 def restored_files(tables: ReadTables, before: Service, after: Service) -> Iterator[Finding]:
-    """Describe the changed files of an image that the next task gets back."""
+    """Describe the changed files that the next task gets back, and the implicit volumes that it leaves."""
     old, new = before.spec.task.container, after.spec.task.container
-    holder = image_volumes.holder_of(before, tables) if after.implicit_volumes else None
-    if holder is not None and (old.image, old.env, old.secrets) != (new.image, new.env, new.secrets):
-        for path in sorted(set(holder.status.container.seeded_volumes).intersection(after.implicit_volumes)):
-            kept = f"{after.implicit_volumes[path]}.replaced-TIME"
-            text = f"files of the image that its task has changed in {path} may be restored; they are kept in {kept}"
-            yield Finding(text, key="volumes")
+    if (holder := image_volumes.holder_of(before, tables) if after.implicit_volumes else None) is None:
+        return
+    for path, name in sorted(after.implicit_volumes.items()):
+        was_shipped, shipped = shipped_at(path, old.mounts), shipped_at(path, new.mounts)
+        has_new_files = shipped != was_shipped or (shipped is None and old.image != new.image)
+        is_seeded = shipped is not None or path in holder.status.container.seeded_volumes
+        if is_given_up(path, new.mounts):
+            if not is_given_up(path, old.mounts):
+                yield Finding(
+                    f"new tasks start without its files in {path}, which stay in volume {name}", key="volumes"
+                )
+        elif is_seeded and (has_new_files or (old.env, old.secrets) != (new.env, new.secrets)):
+            files = "files of the image" if shipped is None else "shipped files"
+            text = f"{files} that its task has changed in {path} may be restored; they are kept in {name}.replaced-TIME"
+            if mount_at(path, new.mounts) is None or was_shipped is None:
+                yield Finding(text, key="volumes")
 
 
 def ended_protection(

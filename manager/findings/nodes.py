@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from flota.manager.clocks.clock import Clock
 from flota.manager.eligibility.eligibility import next_task, why_excluded
-from flota.manager.findings import data, drain_sources, interruptions, task_files
+from flota.manager.findings import data, drain_sources, interruptions
 from flota.manager.findings.failures import checking
 from flota.manager.findings.reboots.checks import Facts, short_name, tasks_on
 from flota.manager.findings.reboots.plan import plan_drain
@@ -51,18 +51,16 @@ async def _of_update(
     if tasks and node.spec.availability != spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         plan = await plan_drain(store, clock, node, facts)
         return by_severity([*findings, *await of_drain(store, node, plan, check)])
-    evicted = []
     for service, task in tasks:
         if placement_selects(service.spec, node) and not placement_selects(service.spec, changed):
             findings += _of_eviction(store, service, task, node)
-            evicted.append((service, task, node))
             await asyncio.sleep(0)
-    return by_severity([*findings, *await task_files.of_tasks(evicted, check)])
+    return by_severity(findings)
 
 
 async def of_drain(store: Store, node: Node, plan: MaintenancePlan, check: CheckTask | None) -> list[Finding]:
     """Return the findings in the plan of a drain, after correcting it with the nodes' answers."""
-    findings = await task_files.of_tasks(((service, task, node) for service, task in tasks_on(node, store)), check)
+    findings: list[Finding] = []
     if check is not None:
         findings += await drain_sources.correct(plan, node, store, check)
     remedy = f"keep {node_name(node)} active"
@@ -87,14 +85,12 @@ async def of_drain(store: Store, node: Node, plan: MaintenancePlan, check: Check
     return by_severity(findings)
 
 
-async def of_reboot(store: Store, node: Node, plan: MaintenancePlan, check: CheckTask | None) -> list[Finding]:
+async def of_reboot(store: Store, node: Node, plan: MaintenancePlan) -> list[Finding]:
     """Return the data that a reboot loses. It replaces every task, including those that stay on the node."""
     findings: list[Finding] = []
     outcomes = {planned.task_id: planned.outcome for planned in plan.tasks}
     with checking("the effects on the node's tasks", findings.append):
-        tasks = list(tasks_on(node, store))
-        findings += await task_files.of_tasks(((service, task, node) for service, task in tasks), check)
-        for service, task in tasks:
+        for service, task in list(tasks_on(node, store)):
             if outcomes.get(task.id) == PlannedTask.OUTCOME_MOVES:
                 findings += _about(service, data.left_behind(store, service.spec, task, node))
             elif outcomes.get(task.id) == PlannedTask.OUTCOME_AWAY:
@@ -112,8 +108,7 @@ async def of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]]
 
 
 async def _of_removal(store: Store, node: Node, tasks: list[tuple[Service, Task]]) -> list[Finding]:
-    findings = await task_files.of_tasks(((service, task, node) for service, task in tasks), None)
-    findings = [finding.but(remedy="") for finding in findings]
+    findings: list[Finding] = []
     # A machine that has joined again under its hostname takes its volumes over.
     successors = (other for other in store.nodes if other.id != node.id and node_name(other) == node_name(node))
     taken_over = {volume.name for other in successors for volume in other.description.volumes}

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 
 from flota.manager.access.permissions import is_admin
-from flota.manager.findings import data, firewalls, interruptions, placement, secrets, settings, sharing, task_files
+from flota.manager.findings import data, firewalls, interruptions, placement, secrets, settings, sharing
 from flota.manager.findings.failures import checking
 from flota.manager.homes.preflight import bind_sources, forecast
 from flota.manager.operations import Operation
@@ -55,8 +55,6 @@ async def of_changes(
         # Only admins may add a bind mount, and other users must not learn which paths a node has.
         if op.check_task is not None and is_admin(op.caller_in(tx)):
             findings += await bind_sources.missing(specs, before, tx, op.check_task)
-    with checking("the files of running tasks", findings.append):
-        findings += await task_files.lost(changed, tx, op.check_task)
     return by_severity(findings)
 
 

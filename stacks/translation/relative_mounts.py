@@ -17,7 +17,10 @@ from posixpath import normpath
 from flota.base.files import path_checks
 from flota.specs.findings import DATA_FOLDER_NOT_COPIED, Finding, Severity
 from flota.specs.rules.templates import escaped
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.service_tasks import is_job
 from flota.specs.volumes.missing_source import is_named_like_file
+from flota.specs.volumes.shipped_files import keeps_shipped_files, shipped_at
 from flota.specs.volumes.volume_labels import DATA_FOLDER, REPLACES_FILES, SUBFOLDERS
 from flota.stacks.compose.canonical.mounts import RelativeSource, ResolvedDevice
 from flota.stacks.compose.loading import Project
@@ -36,6 +39,8 @@ from flota.stacks.translation.additions import additions_for
 from flota.stacks.translation.names import scoped
 from flota.stacks.translation.stack import translate
 from flota.v1.following_pb2 import DeployedStorage
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
 _MAX_KEY = 100
@@ -114,6 +119,7 @@ def translate_with_files(
             Finding(text, severity, file=place.file, line=place.line, summary=summary, item=item, code=code)
         )
     shipments: dict[Path, Shipment] = {}
+    copies: list[_Bind] = []
     for bind in binds:
         if bind.path in data:
             top = next(path for path in keys if bind.path.is_relative_to(path))
@@ -130,9 +136,16 @@ def translate_with_files(
                 shipments[bind.path] = Shipment.of(name, bind.shown, bind.path, frozenset(filled), origin)
         bind.become("image", shipments[bind.path].image, {"subpath": CONTENT, "x-writable": bind.writes})
         if bind.writes:
-            warnings.append(_own_copy(bind, _ignored_data(bind, data, origin)))
-    warnings += _unseen_writes(binds, data)
+            copies.append(bind)
     stack = translate(replace(project, tree=tree), name, building=building, preview=preview)
+    specs = {spec.annotations.name: spec for spec in stack.services}
+    for bind in copies:
+        spec = specs.get(scoped(name, bind.service))
+        if spec is not None and not keeps_shipped_files(spec):
+            warnings.append(_own_copy(bind, _ignored_data(bind, data, origin), spec, storage or DeployedStorage()))
+        elif any(one.service != bind.service and _overlap(one.path, bind.path) for one in copies):
+            warnings.append(_unshared_copy(bind))
+    warnings += _unseen_writes(binds, data)
     # These come first, because a revision keeps a limited number of warnings.
     stack.warnings[:0] = warnings
     stack.shipments = list({one.image: one for one in shipments.values()}.values())
@@ -227,13 +240,38 @@ def _ignored_data(bind: _Bind, data: dict[Path, _Bind], origin: Origin) -> str:
     return str(bind.shown / file.relative_to(bind.path)) if file else ""
 
 
-def _own_copy(bind: _Bind, ignored: str) -> Finding:
-    severity = Severity.HINT if path_checks.is_file(bind.path) and is_configuration(bind.path) else Severity.NOTE
+def _overlap(first: Path, second: Path) -> bool:
+    return first.is_relative_to(second) or second.is_relative_to(first)
+
+
+def _copy_severity(bind: _Bind) -> Severity:
+    return Severity.HINT if path_checks.is_file(bind.path) and is_configuration(bind.path) else Severity.NOTE
+
+
+def _unshared_copy(bind: _Bind) -> Finding:
+    effect = "so other services do not see its writes (to share them, use a named volume)"
+    text, summary = f"it has its own copy of {bind.shown}, {effect}", f"each service has its own copy, {effect}"
+    place, severity = bind.location.place, _copy_severity(bind)
+    return Finding(
+        text, severity, service=bind.service, file=place.file, line=place.line, summary=summary, item=bind.shown
+    )
+
+
+def _own_copy(bind: _Bind, ignored: str, spec: ServiceSpec, storage: DeployedStorage) -> Finding:
+    """Describe the copy of a job, or of tasks that run side by side. Raises ComposeError for replicas with data."""
+    deployed = storage.services[spec.annotations.name].mounts if spec.annotations.name in storage.services else ()
+    is_new = shipped_at(normpath(bind.entry["target"]), deployed) is None
+    if ignored and is_new and not has_one_replica(spec) and not is_job(Service(spec=spec)):
+        raise bind.location.error(
+            f"git ignores {ignored}, so it may be data, but each replica would write to its own copy of {bind.shown}: "
+            "mount a named volume where the data is, add :ro, or run one replica"
+        )
+    severity = _copy_severity(bind)
     effect = "do not reach the next task (add :ro, or keep data in a named volume)"
     text = f"each task gets its own copy of {bind.shown}, so writes to {bind.entry['target']} {effect}"
     summary = f"each task gets its own copy of these paths, so writes {effect}"
     if ignored:
-        severity = Severity.DATA_LOSS
+        severity = Severity.WARNING
         text = f"git ignores {ignored}, so it may be data, but {text}"
         summary = f"git ignores files that may be data, but {summary}"
     place, item = bind.location.place, ignored or bind.shown
@@ -257,7 +295,7 @@ def _unseen_writes(binds: list[_Bind], data: dict[Path, _Bind]) -> Iterator[str]
     shared = {(one.service, one.path) for one in binds if one.path in data}
     writers = [one for one in binds if one.writes and not path_checks.is_file(one.path)]
     for bind in (one for one in binds if one.path not in data):
-        # A writable copy already has a warning that writes are not shared, so only check it against data folders.
+        # A writable copy already has a note that writes are not shared, so only check it against data folders.
         others = (one for one in writers if one.service != bind.service and (one.path in data or not bind.writes))
         for other in others:
             if other.path.is_relative_to(bind.path) and (bind.service, other.path) not in shared:

@@ -1,4 +1,4 @@
-"""A worker of 0.11.0 keeps a VOLUME in a task's directory. Its upgrade makes a volume of that, without a restart."""
+"""A worker of 0.11.0 keeps VOLUMEs and shipped files with a task. Its upgrade makes volumes, without a restart."""
 
 import sys
 from pathlib import Path
@@ -12,6 +12,7 @@ from tests.cluster.waiting import wait_until
 from tests.released import disks
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("root")]
+SHIPPED = "type=image,source=db:1,target=/site,image-subpath=app,image-writable=true"
 QUICK = ("--stop-grace-period", "0s", "--update-monitor", "1s")
 
 
@@ -33,7 +34,7 @@ def test_the_directories_of_running_tasks_become_volumes(tmp_path):
             (context / "Dockerfile").write_text("FROM busybox\nCOPY code /app/\nVOLUME /app /data\nCMD sleep 1d\n")
             m1.flota("image", "build", "--network", "none", "-t", f"db:{version}", str(context))
         m1.flota("node", "update", "--availability", "pause", "m1")
-        m1.flota("service", "create", *QUICK, "--name", "db", "db:1")
+        m1.flota("service", "create", *QUICK, "--name", "db", "--mount", SHIPPED, "db:1")
         m1.flota("node", "update", "--availability", "active", "m1")
 
         def inside(script):
@@ -45,16 +46,17 @@ def test_the_directories_of_running_tasks_become_volumes(tmp_path):
         inside("echo row >/data/rows")
         wait_until(lambda: "are upgraded" in refusal("--image", "db:2"), "the node's report")
         m1.flota("service", "update", "--force", "db")
-        [task] = inside("echo photo >/app/upload; hostname")
+        [task] = inside("echo photo >/app/upload; echo edit >>/site/code; hostname")
         assert not w1.flota("volume", "ls", "--here", "-q").split()
 
         lab.upgrade("w1", Path(sys.prefix))
         with LabSwarm(lab) as swarm:
             wait_until(
-                lambda: any(len(one.implicit_mounts) == 2 for one in swarm.tasks("db")), "the record", 60, step=1
+                lambda: any(len(one.implicit_mounts) == 3 for one in swarm.tasks("db")), "the record", 60, step=1
             )
-        assert inside("echo later >>/data/rows; hostname") == [task]
+        assert inside("echo later >>/data/rows; echo new >/site/new; hostname") == [task]
         m1.flota("service", "update", "--image", "db:2", "db")
         m1.flota("node", "update", "--availability", "drain", "--wait", "w1")
         assert inside("cat /data/rows /app/upload /app/code") == ["row", "later", "photo", "2"]
-        assert len(m1.flota("volume", "ls", "--here", "-q").split()) == 2
+        assert inside("cat /site/code /site/new") == ["1", "edit", "new"]
+        assert len(m1.flota("volume", "ls", "--here", "-q").split()) == 3

@@ -6,7 +6,7 @@ stop a task without helping.
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
@@ -20,12 +20,6 @@ class Measurement:
 
 
 _EMPTY_DISK = Measurement(0, {})
-
-
-def without_freed(before: Measurement, now: Measurement) -> Measurement:
-    """Return `before` without the other files that are gone by `now`. They would hide what takes their place."""
-    others = now.used - sum(now.layers.values())
-    return replace(before, used=min(before.used, others + sum(before.layers.values())))
 
 
 def victim(now: Measurement, earlier: Iterable[Measurement], reserve: int) -> str | None:

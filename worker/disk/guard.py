@@ -1,7 +1,7 @@
 """Keeps the node's disk from filling up: deletes archived logs, prunes caches, evicts a task, or reports the cause.
 
-The snapshots that backups have kept go first. It never deletes the logs of existing tasks or a volume that was ever
-used, and never stops a standalone container. eviction.py chooses the task to evict.
+The snapshots that backups have kept go first. It never deletes the logs of existing tasks or a volume,
+and never stops a standalone container. eviction.py chooses the task to evict.
 """
 
 import asyncio
@@ -9,7 +9,6 @@ import math
 import os
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,13 +21,12 @@ from flota.rpc.errors import FlotaError
 from flota.specs.syntax.units import format_size
 from flota.v1.local_pb2 import DiskItem
 from flota.worker.agent.node_pressure import RELIEF, disk_thresholds
-from flota.worker.disk.eviction import Measurement, victim, without_freed
+from flota.worker.disk.eviction import Measurement, victim
 from flota.worker.disk.spare_space import SpareSpace
 from flota.worker.disk.usage_scan import LAYER, LOG, TIME_LIMIT, VOLUME, Survey
 from flota.worker.logs.archive import Archive
 from flota.worker.tasks.tasks import Tasks
-from flota.worker.volumes import idle_snapshots, saved
-from flota.worker.volumes.store import Volumes
+from flota.worker.volumes import idle_snapshots
 
 _log = structlog.get_logger("disk")
 # The highest expected write rate, in bytes per second. The guard polls again before writes at this rate could use up
@@ -87,9 +85,8 @@ class DiskGuard:
         collect: Callable[[], Awaitable[None]],
         archive: Archive,
         spare: SpareSpace,
-        volumes: Volumes,
     ) -> None:
-        self._archive, self._spare, self._volumes = archive, spare, volumes
+        self._archive, self._spare = archive, spare
         self._state, self._survey, self._tasks, self._collect = state, survey, tasks, collect
         # Earlier measurements by unit, oldest first.
         self._baselines: dict[str, deque[Measurement]] = defaultdict(lambda: deque(maxlen=_BASELINES))
@@ -98,12 +95,9 @@ class DiskGuard:
     async def run(self) -> None:
         """Runs until cancelled. Raises OSError."""
         now = asyncio.get_running_loop().time
-        examination, saved_due = _Due(), 0.0
+        examination = _Due()
         while True:
             spaces = await self._shrink_archive()
-            if self._volumes.has_saved.is_set():
-                self._volumes.has_saved.clear()
-                examination, saved_due = _Due(), 0.0
             if any(space.free < space.reserve for space in spaces):
                 if examination.is_reached(now(), spaces):
                     levels = [min(space.free, space.reserve) - space.reserve // 4 for space in spaces]
@@ -114,10 +108,6 @@ class DiskGuard:
                     conditions.retain(Code.DISK_FULL)
                     await self._spare.hold()
                 await self._keep_baselines(now(), spaces)
-                # The volumes may have a disk of their own.
-                if now() >= saved_due and not await asyncio.to_thread(self._shares_disk, self._volumes.directory):
-                    saved_due = now() + _RECHECK_INTERVAL
-                    await self._delete_saved_volumes()
             headroom = spaces[0].free - spaces[0].reserve
             await asyncio.sleep(min(max(headroom / _FASTEST_WRITER, _MIN_POLL), _MAX_POLL))
 
@@ -162,13 +152,6 @@ class DiskGuard:
                 await self._collect()
         except (OSError, FlotaError) as error:
             _log.warning("cannot collect caches on a disk that is nearly full", reason=repr(error))
-        # A running task must not lose its layer to the files of ended ones.
-        if await self._delete_saved_volumes():
-            layers = await self._layers(_QUICK_LIMIT)
-            for space in await asyncio.to_thread(self._spaces):
-                kept = (without_freed(one, space.measurement(layers)) for one in self._baselines[space.unit])
-                self._baselines[space.unit] = deque(kept, maxlen=_BASELINES)
-            return True
         for seconds in (_QUICK_LIMIT, TIME_LIMIT):
             if await asyncio.to_thread(self._scarce) is None:
                 return True
@@ -179,23 +162,6 @@ class DiskGuard:
                 break
         await self._report_causes()
         return False
-
-    async def _delete_saved_volumes(self) -> bool:
-        """Make room on the volumes' disk if it is nearly full. Returns whether a saved volume was deleted."""
-        is_deleted = False
-        with suppress(OSError):
-            spaces = await asyncio.to_thread(_spaces_of, self._volumes.directory)
-            if (space := next((one for one in spaces if one.free < one.reserve), None)) is None:
-                return False
-            names = [volume.name for volume in await asyncio.to_thread(saved.expiring, self._volumes)]
-            # A volume stays if a service names it, so it does not count as space to gain.
-            named = (await self._volumes.service_users(names)).services if names else {}
-            for name in saved_to_delete(await self._survey.volumes([one for one in names if one not in named]), space):
-                with suppress(FlotaError):
-                    await self._volumes.remove(name)
-                    _log.warning("deleted a saved volume from a disk that is nearly full", volume=name)
-                    is_deleted = True
-        return is_deleted
 
     async def _evict_one(self, layers: Sequence[DiskItem]) -> bool:
         """Evict the task that fills the disk, if there is one; False if there is none."""
@@ -272,17 +238,6 @@ class _Due:
 
     def is_reached(self, now: float, spaces: Sequence[Space]) -> bool:
         return now >= self.at or any(space.free < level for space, level in zip(spaces, self.levels, strict=True))
-
-
-def saved_to_delete(volumes: Sequence[DiskItem], space: Space) -> list[str]:
-    """Return the largest saved volumes, until the disk has room or the others together are too small to matter."""
-    names, free, left = [], space.free, sum(map(space.size_of, volumes))
-    for volume in sorted(volumes, key=space.size_of, reverse=True):
-        if free >= space.reserve * RELIEF or left < space.reserve:
-            break
-        names.append(volume.volume)
-        free, left = free + space.size_of(volume), left - space.size_of(volume)
-    return names
 
 
 def causes(items: Iterable[DiskItem], space: Space) -> dict[str, str]:

@@ -24,7 +24,7 @@ from flota.base.files.path_checks import exists
 from flota.base.threads import Threads
 from flota.specs.rules.mounts import fault_of_options
 from flota.specs.task_states import task_name
-from flota.specs.volumes.implicit import labels_for
+from flota.specs.volumes.implicit import labels_for, service_of_implicit
 from flota.specs.volumes.kept_files import NAMED
 from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.v1.types_pb2 import Mount
@@ -52,12 +52,12 @@ from flota.worker.runtime.machine import Machine
 from flota.worker.runtime.security.seccomp_cache import Filters
 from flota.worker.runtime.security.user_namespace import UserNamespace
 from flota.worker.runtime.security.users import Account
-from flota.worker.runtime.storage import image_volumes, new_volumes, project_mounts
+from flota.worker.runtime.storage import image_volumes, new_volumes, project_mounts, shipped_files
 from flota.worker.runtime.storage.kept_files import carry_over
 from flota.worker.volumes import driver_mounts, implicit
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.project_folders import ProjectFolders
-from flota.worker.volumes.refresh import Mode, read_listing
+from flota.worker.volumes.refresh import SHIPPED_FILE, Mode, read_listing
 from flota.worker.volumes.store import Volumes
 
 # The maximum number of concurrent creations. It is large enough for each step to be batched (base/threads.py).
@@ -207,7 +207,7 @@ class Maker:
         taken = {one.target for one in result} | plan.merged
         for number, path in enumerate(dict.fromkeys((*container.image.volumes, *plan.kept)), len(result)):
             if path not in taken:
-                result.append(await self._image_volume(container, path, paths, number, account))
+                result.append(await self._image_volume(container, path, paths, number))
         return result
 
     async def _carry_over(self, container: Container, paths: ContainerPaths) -> None:
@@ -218,24 +218,39 @@ class Maker:
                 directories[path] = await carry_over(self.volumes, self._places(paths), task, path, directory)
 
     async def _image_volume(
-        self, container: Container, path: str, paths: ContainerPaths, number: int, account: Account
+        self,
+        container: Container,
+        path: str,
+        paths: ContainerPaths,
+        number: int,
+        seed: shipped_files.Seed | None = None,
     ) -> HostMount:
-        """Mount a VOLUME. An implicit volume gets its other files when the former task has stopped (kept_files.py)."""
+        """Mount a VOLUME, or shipped files from their `seed`.
+
+        An implicit volume gets its other files when the former task has stopped (kept_files.py).
+        """
         task, name = container.task, container.image_volumes.kept.get(path, "").partition(NAMED)[2]
         mount = Mount(type=Mount.TYPE_VOLUME, target=path, source=name, volume_labels=labels_for(task, path))
         is_new = bool(name) and await in_thread(self.volumes.get, name) is None
-        mounted = await self._volume(container, mount, paths, number, account)
-        content, version = rootfs_paths.resolve(paths.rootfs, path), (container.image_id, "")
-        if not (name and task.inherited_volumes.makes_volumes) or container.again:
-            return mounted
-        data = self.volumes.mountpoint(name)
-        is_other_image = (await in_thread(read_listing, data)).image_id != container.image_id
-        is_receiving = await in_thread(self._is_replacing_files, container, paths, mount)
-        if is_other_image and not is_receiving and await in_thread(image_volumes.holds_files, content):
-            mode = Mode.NOTE if is_new else Mode.ADD_PROGRAMS
-            async with self.volumes.lock(name):
-                await implicit.refresh(mode, content, data, version, (), self._users_of(container))
-        return mounted
+        content, image_id = rootfs_paths.resolve(paths.rootfs, path), container.image_id
+        if seed is not None:
+            content, image_id = Path(seed.content), seed.version
+        data = await self._data(container, mount, paths, number, content)
+        part = await self._single_file(container, mount, number, data) if seed is None else ""
+        if name and task.inherited_volumes.makes_volumes and not (container.again or container.volumes_from or part):
+            is_other_image = (await in_thread(read_listing, data)).image_id != image_id
+            is_receiving = await in_thread(self._is_replacing_files, container, paths, mount)
+            if is_other_image and not is_receiving and (seed or await in_thread(image_volumes.holds_files, content)):
+                mode = Mode.NOTE if is_new else Mode.ADD_PROGRAMS
+                async with self.volumes.lock(name):
+                    await implicit.refresh(mode, content, data, (image_id, ""), (), self._users_of(container))
+        mount.volume_subpath = shipped_files.file_name(mount) if image_id.startswith(SHIPPED_FILE) else part
+        return await self._mount_data(container, mount, paths, number, data)
+
+    async def _single_file(self, container: Container, mount: Mount, number: int, data: Path) -> str:
+        """Return the file to mount in place of an implicit volume's root; empty unless it was a shipped file."""
+        is_implicit = service_of_implicit(mount.source) or number in container.volume_data
+        return await in_thread(shipped_files.single_file, data, mount) if is_implicit else ""
 
     def _places(self, paths: ContainerPaths) -> image_volumes.Places:
         return image_volumes.Places(paths.state.parent, self.volumes.directory)
@@ -255,8 +270,10 @@ class Maker:
             await in_thread(directory.mkdir, parents=True)
         users = self._users_of(container)
         layers, writes = container.mounted[mount.source], mount.image_writable and not mount.read_only
+        path = mount_config.target(mount.target)
+        is_seed = writes and container.image_volumes.kept.get(path, "").startswith(NAMED)
         if writes:
-            own = paths.state / "images" / str(number)
+            own = paths.state / ("seeds" if is_seed else "images") / str(number)
             await self.mounter.call(
                 project_mounts.mount_writable, self.mounter, whole, layers, own, users, container.again
             )
@@ -277,7 +294,11 @@ class Maker:
             await to_the_end(asyncio.to_thread(project_mounts.give_files, part, account, users))
             # After a reboot, this time tells those copies from the program's writes (written_copies.py).
             await in_thread(os.utime, own)
-        return mount_config.directory(mount, str(part), read_only=not writes)
+        if not is_seed:
+            return mount_config.directory(mount, str(part), read_only=not writes)
+        seed = await self.mounter.call(shipped_files.seed_of, place, whole, mount, layers, account.uid, account.gid)
+        await in_thread(shipped_files.write_seed, place, seed)
+        return await self._image_volume(container, path, paths, number, seed)
 
     def _is_replacing_files(self, container: Container, paths: ContainerPaths, mount: Mount) -> bool:
         left = container.task.inherited_volumes
@@ -289,8 +310,21 @@ class Maker:
     async def _volume(
         self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account
     ) -> HostMount:
-        users = self._users_of(container)
         content = rootfs_paths.resolve(paths.rootfs, mount_config.target(mount.target))
+        data = await self._data(container, mount, paths, number, content)
+        if DATA_FOLDER in mount.volume_labels:
+            writer = None if mount.read_only else account
+            await network_shares.call(data, partial(project_mounts.prepare_data_folder, data, mount, writer))
+        if not mount.volume_subpath and (file := await self._single_file(container, mount, number, data)):
+            mount = copy.deepcopy(mount)
+            mount.volume_subpath = file
+        return await self._mount_data(container, mount, paths, number, data)
+
+    async def _data(
+        self, container: Container, mount: Mount, paths: ContainerPaths, number: int, content: Path
+    ) -> Path:
+        """Return the directory of a volume. An empty one is filled from `content`."""
+        users = self._users_of(container)
         kept = container.image_volumes.kept.get(mount_config.target(mount.target))
         if mount.source:
             if kept:
@@ -319,10 +353,12 @@ class Maker:
                 await in_thread(data.chmod, 0o755)
                 if not mount.volume_nocopy:
                     await copy_up(content, data, users)
-        if DATA_FOLDER in mount.volume_labels:
-            writer = None if mount.read_only else account
-            await network_shares.call(data, partial(project_mounts.prepare_data_folder, data, mount, writer))
-        if users is not None:
+        return data
+
+    async def _mount_data(
+        self, container: Container, mount: Mount, paths: ContainerPaths, number: int, data: Path
+    ) -> HostMount:
+        if (users := self._users_of(container)) is not None:
             data = users.inside(data)
         if not mount.volume_subpath:
             return mount_config.directory(mount, str(data))

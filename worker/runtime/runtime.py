@@ -124,7 +124,9 @@ class Runtime:
         self.take_memory_sample: Callable[[], dict[str, int] | None] = lambda: None
         self.described_devices = cdi.Reader()
         self.volumes = Volumes(state_directory.absolute() / "volumes")
-        self.kept_files = KeptFiles(self._directories, self.volumes, self._in_thread, lambda: self._maker.users)
+        self.kept_files = KeptFiles(
+            self._directories, self.volumes, self._in_thread, lambda: self._maker.users, lambda: self._mounter
+        )
 
     async def start(self) -> None:
         """Check and prepare the machine. Raises RuntimeUnavailable."""

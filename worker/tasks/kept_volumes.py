@@ -1,17 +1,19 @@
-"""Takes over the directories of a task's VOLUMEs, and reports which of them hold files."""
+"""Takes over the directories of a task's VOLUMEs and shipped files, and reports which of them hold files."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from flota.base.background import cancel, wait_at_most
-from flota.specs.volumes.image_volumes import ending_volumes, mount_at
+from flota.rpc.errors import FlotaError
+from flota.specs.volumes.image_volumes import ending_volumes, is_shipped, mount_at, target_of
 from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
+from flota.v1.types_pb2 import Mount
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.storage.image_volumes import is_kept
-from flota.worker.tasks.dependencies import Files
+from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.status import StatusTracker
 
 # Seconds between checks. A single replica's first write is urgent, because its node may be lost at any time.
@@ -25,9 +27,9 @@ _LAST_CHECK_TIMEOUT = 2.0
 class KeptVolumes:
     """The kept VOLUMEs of one task. Its status is their only record."""
 
-    def __init__(self, task: Callable[[], Task], files: Files, status: StatusTracker) -> None:
+    def __init__(self, task: Callable[[], Task], parts: TaskDependencies, status: StatusTracker) -> None:
         self._task = task
-        self._files = files
+        self._files, self._images = parts.files, parts.images
         self._status = status
 
     async def take_over(self, prepared: PreparedTask | None) -> None:
@@ -50,7 +52,9 @@ class KeptVolumes:
     @asynccontextmanager
     async def following(self, prepared: PreparedTask | None) -> AsyncIterator[None]:
         """During the block, keep the status current."""
-        has_any = prepared is not None and (prepared.kept_volumes or self._has_unmounted(prepared))
+        has_any = prepared is not None and (
+            prepared.kept_volumes or self._has_unmounted(prepared) or self._own_copies()
+        )
         following = asyncio.create_task(self._follow(prepared)) if prepared is not None and has_any else None
         try:
             yield
@@ -73,17 +77,24 @@ class KeptVolumes:
     def _has_unmounted(self, prepared: PreparedTask) -> bool:
         return bool(prepared.unmounted_volumes or prepared.hidden_volumes) and is_kept(self._task())
 
+    def _own_copies(self) -> dict[str, int]:
+        """Return by path the indexes of a replica's shipped files that have no implicit volume."""
+        task, kept = self._task(), self._status.current.container.kept_volumes
+        mounts = enumerate(task.spec.container.mounts if is_kept(task) else ())
+        return {target_of(one): index for index, one in mounts if is_shipped(one) and target_of(one) not in kept}
+
     async def _follow(self, prepared: PreparedTask) -> None:
         if not prepared.knows_kept_volumes and not self._status.current.container.kept_volumes:
             with suppress(OSError, ContainerError):
                 await self._check(await asyncio.to_thread(self._files.kept_volumes, self._task()), prepared.image_id)
         loop, pause = asyncio.get_running_loop(), 0.0
-        while (status := self._status.current.container).kept_volumes or ending_volumes(status):
+        while (status := self._status.current.container).kept_volumes or ending_volumes(status) or self._own_copies():
             is_single = self._task().HasField("inherited_volumes") or not prepared.knows_kept_volumes
             is_urgent = is_single and len(status.held_volumes) < len(status.kept_volumes)
             await asyncio.sleep(max(pause, _WHILE_EMPTY if is_urgent else _OTHERWISE))
             began = loop.time()
             await self._carry_over_others(prepared)
+            await self._carry_over_shipped(prepared)
             await self._check_again()
             pause = min((loop.time() - began) * _PAUSE_FACTOR, _OTHERWISE)
 
@@ -96,6 +107,18 @@ class KeptVolumes:
                 await self._check(
                     kept | await self._files.carry_over_others(task, prepared.image_id, kept), prepared.image_id
                 )
+
+    async def _carry_over_shipped(self, prepared: PreparedTask) -> None:
+        """Make volumes for the own copies of a task that began under release 0.11.0, or beside other tasks."""
+        task = self._task()
+        mounts = task.spec.container.mounts
+        sources = dict.fromkeys(one.source for one in mounts if one.type == Mount.TYPE_IMAGE)
+        image_ids = dict(zip(sources, prepared.mounted_image_ids, strict=False))
+        for path, index in self._own_copies().items() if task.inherited_volumes.keeps_shipped_files else ():
+            with suppress(OSError, ContainerError, FlotaError):
+                image = await self._images.find(image_ids.get(source := mounts[index].source, source))
+                volume = await self._files.carry_over_shipped(task, index, image.layers)
+                await self._check({**self._status.current.container.kept_volumes, path: volume}, prepared.image_id)
 
     async def _check_again(self) -> None:
         status = self._status.current.container
@@ -113,6 +136,9 @@ class KeptVolumes:
         def search() -> tuple[list[str], list[str]]:
             # A mounted volume is not searched, as it may be on a server that hangs.
             own = [path for path in sorted(kept) if not mount_at(path, mounts)]
+            # The writes to a task's own copy reach the volume only when the task ends.
+            copies = (index for index, one in enumerate(mounts) if is_shipped(one) and target_of(one) in own)
+            written.update(target_of(mounts[index]) for index in copies if self._files.has_written(task.id, index))
             empty = [path for path in own if path not in written and not self._files.holds_files(kept[path])]
             return sorted(kept.keys() - empty), [path for path in own if self._files.has_image_files(kept[path])]
 

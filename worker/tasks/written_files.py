@@ -1,4 +1,4 @@
-"""Handles the writes that no later task gets: to copies of shipped files, and in place of a missing volume."""
+"""Handles the writes to a task's own copies of shipped files, and those in place of a missing volume."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager, suppress
 import structlog
 
 from flota.base.background import cancel
-from flota.specs.task_states import is_replica
+from flota.specs.task_states import is_canary, is_replica
+from flota.specs.volumes.image_volumes import is_shipped, target_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import ContainerError
@@ -17,12 +18,13 @@ from flota.worker.volumes.saved import labels_for, name_for
 _log = structlog.get_logger("tasks")
 # Seconds between checks. The interval doubles, because a check may read the status of every file.
 _FIRST_INTERVAL, _MAX_INTERVAL = 2.0, 60.0
+_RETRY_INTERVAL = 5.0
 
 
 @asynccontextmanager
 async def following_writes(task: Task, files: Files, report: Callable[[str], None]) -> AsyncIterator[None]:
     """During the block, call `report` once with the target of each image mount that the task writes to."""
-    targets = {index: mount.target for index, mount in enumerate(task.spec.container.mounts) if mount.image_writable}
+    targets = {index: target_of(mount) for index, mount in enumerate(task.spec.container.mounts) if is_shipped(mount)}
 
     async def follow() -> None:
         interval = _FIRST_INTERVAL
@@ -41,28 +43,53 @@ async def following_writes(task: Task, files: Files, report: Callable[[str], Non
         await cancel(following)
 
 
-async def save_writes(task: Task, files: Files) -> None:
-    """Save what a replica has written to its image mounts. Call it between its program's end and its removal."""
-    if not task.service_id or not is_replica(task) or task.HasField("job_iteration"):
-        return
+async def save_writes(task: Task, status: TaskStatus, files: Files) -> bool:
+    """Save what a replica or canary has written to its own copies. Return False if some writes are still unsaved.
+
+    Call it between the program's end and the container's removal, which must then keep the log until it returns True.
+    """
+    if not task.service_id or not (is_replica(task) or is_canary(task)) or task.HasField("job_iteration"):
+        return True
+    is_saved = True
     for index, mount in enumerate(task.spec.container.mounts):
         try:
-            if mount.image_writable:
-                await files.save_writes(task, index)
+            if is_shipped(mount):
+                await files.save_writes(task, index, status.container.kept_volumes.get(target_of(mount), ""))
         except (ContainerError, OSError) as error:
-            # On a full disk, only the removal of the container makes room.
-            _log.error("cannot save a task's writes", task=task.id, mount=mount.target, reason=str(error))
+            _log.error("cannot save a task's writes yet", task=task.id, mount=mount.target, reason=str(error))
+            is_saved = False
+    return is_saved
+
+
+async def until_saved(task: Task, status: TaskStatus, files: Files) -> None:
+    """Repeat `save_writes` until the disk has room."""
+    while not await save_writes(task, status, files):
+        await asyncio.sleep(_RETRY_INTERVAL)
+
+
+async def hand_on_writes(task: Task, status: TaskStatus, files: Files) -> None:
+    """Complete the implicit volumes that were made after the task's start. No move or successor may use them before."""
+    if any(is_shipped(one) and target_of(one) in status.container.kept_volumes for one in task.spec.container.mounts):
+        await until_saved(task, status, files)
 
 
 async def save_left_files(task: Task, status: TaskStatus, files: Files) -> dict[str, str]:
     """Save the files that an ended command has left in place of volumes. Return `ContainerStatus.left_files`."""
     directories: dict[str, str] = {}
+    volumes = {}
     for index in sorted(task.left_out_volumes):
         target = task.spec.container.mounts[index].target
+        if is_shipped(task.spec.container.mounts[index]):
+            try:
+                if name := await files.save_writes(task, index):
+                    volumes[target] = name
+            except (ContainerError, OSError) as error:
+                _log.error("cannot save a command's files", task=task.id, path=target, reason=str(error))
+                volumes[target] = ""
+            continue
         # The container may never have been created.
         with suppress(OSError):
             directories |= await asyncio.to_thread(files.left_directories, task.id, index, target)
-    volumes = {}
     for path, directory in directories.items():
         name = name_for(task, status.timestamp.ToDatetime(), directory)
         try:

@@ -40,11 +40,12 @@ def has_image_files(data: Path) -> bool:
 def has_writes(data: Path) -> bool:
     """Whether a file with content is not the image's. Mount points, sockets and empty lock files do not count.
 
-    Blocks. Raises OSError.
+    Nor does Python's cache of the image's code. Blocks. Raises OSError.
     """
     files = read_listing(data).files
     try:
-        for folder, _, names in walk(data):
+        for folder, subfolders, names in walk(data):
+            subfolders[:] = [name for name in subfolders if not (files and name == "__pycache__")]
             for path in (os.path.relpath(f"{folder}/{name}", data) for name in names):
                 with suppress(FileNotFoundError):
                     status, known = os.lstat(data / path), files.get(path)

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from flota.rpc.errors import FlotaError
-from flota.specs.volumes.kept_names import original_of, service_of_saved
+from flota.specs.volumes.kept_names import is_merged, original_of, service_of_saved
 from flota.specs.volumes.volume_labels import ANONYMOUS, SAVED_RUN_TIME
 from flota.worker.volumes.record import Volume
 
@@ -22,7 +22,9 @@ async def to_keep(unused: Sequence[Volume], ask: AskManagers) -> dict[str, str]:
     for volume in unused:
         if original := original_of(volume.name):
             kept[volume.name] = f"it may have writes that volume {original} lacks"
-        elif (service := service_of_saved(volume.name)) and SAVED_RUN_TIME not in volume.labels:
+        elif (service := service_of_saved(volume.name)) and not (
+            SAVED_RUN_TIME in volume.labels or is_merged(volume.name)
+        ):
             kept[volume.name] = f"it has the files that service {service} had when this node left its swarm"
         elif ANONYMOUS not in volume.labels and not volume.options:
             compared.append(volume)

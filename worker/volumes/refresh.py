@@ -13,9 +13,10 @@ digests of both versions. An interrupted run is therefore completed by the next 
 import hashlib
 import json
 import os
+import shutil
 import stat
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import PurePosixPath
@@ -29,6 +30,8 @@ from flota.worker.volumes.copy_up import copy_file
 from flota.worker.volumes.transfer.system import sync_file_system
 
 LIST, ASIDE, NEW = ".flota-files", ".flota-fill-aside", ".flota-fill-new"
+# How IMAGE-ID begins for shipped files. A single file is changed in place, because the new container has mounted it.
+SHIPPED_FILE, SHIPPED_FOLDER = "shipped file ", "shipped folder "
 _MAX_LIST_SIZE = 64 << 20
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 # Among an entry's digests while its file is being replaced.
@@ -120,8 +123,8 @@ def _walk(content: int) -> Iterator[tuple[str, os.stat_result]]:
                 yield path, os.lstat(name, dir_fd=here)
 
 
-def _set_aside(path: str) -> None:
-    """Move a file or directory below ASIDE. Nothing there is overwritten."""
+def _set_aside(path: str, copy: str = "") -> None:
+    """Move a file or directory, or a `copy` of it, below ASIDE. Nothing there is overwritten."""
     target = ASIDE
     for part in PurePosixPath(path).parts:
         while (status := _status(target)) is not None and not stat.S_ISDIR(status.st_mode):
@@ -131,7 +134,7 @@ def _set_aside(path: str) -> None:
         target += f"/{part}"
     while _status(target) is not None:
         target += "~"
-    os.rename(path, target)
+    os.rename(copy or path, target)
 
 
 def _make_directories(paths: Sequence[str], content: int) -> None:
@@ -147,6 +150,41 @@ def _make_directories(paths: Sequence[str], content: int) -> None:
         with Closing(os.open(path, _DIRECTORY, dir_fd=content)) as source, Closing(os.open(made, _DIRECTORY)) as target:
             copy_attributes(source, target)
         os.rename(made, path)
+
+
+def _overwrite(path: str, content: int, known: Sequence[str], wanted: str) -> None:
+    """Like `_put`, but a regular file keeps its inode. Its copy is on the disk before it changes."""
+    if (status := _status(path)) is None or not stat.S_ISREG(status.st_mode):
+        _put(path, content, known, wanted)
+    elif (present := _present(path)) != wanted:
+        if present not in known and status.st_size:
+            with Closing(os.open(".", _DIRECTORY)) as top:
+                try:
+                    copy_file(path, top, status, _new_file())
+                    _set_aside(path, NEW)
+                finally:
+                    _new_file()
+                sync_file_system(top)
+        with (
+            open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=content), "rb") as source,
+            open(os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW), "wb") as target,
+        ):
+            shutil.copyfileobj(source, target)
+
+
+def _remove(path: str, is_kept: Callable[[str], bool]) -> None:
+    """Delete a file, and the directories that only it has needed."""
+    os.unlink(path)
+    for parent in reversed(_from_top(path)[:-1]):
+        if is_kept(parent) or os.listdir(parent):
+            return
+        os.rmdir(parent)
+
+
+def _digests(path: str, status: os.stat_result, content: int) -> list[str]:
+    """Return an image's `Entry.digests`. As in git, a file changes with its executable bit."""
+    is_executable = stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IXUSR
+    return [_digest(path, status, content), *["executable"] * bool(is_executable)]
 
 
 def _put(path: str, content: int, known: Sequence[str], wanted: str) -> None:
@@ -178,9 +216,13 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
     old = read_listing(".")
     found = {path: status for path, status in _walk(content) if mode is Mode.NOTE or is_free(path)}
     if mode is Mode.ADD_PROGRAMS:
-        found = {path: status for path, status in found.items() if _is_new_program(path, status, old)}
+        found = {
+            path: status
+            for path, status in found.items()
+            if _is_new_program(path, status, old) or (image_id.startswith(SHIPPED_FILE) and _status(path) is None)
+        }
     new = {
-        path: Entry([_digest(path, status, content)], status.st_size, status.st_mtime_ns)
+        path: Entry(_digests(path, status, content), status.st_size, status.st_mtime_ns)
         for path, status in found.items()
         if not stat.S_ISDIR(status.st_mode)
     }
@@ -202,9 +244,10 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
         _write_listing(Listing("", old.settings, old.files | unsettled))
     for path in gone:
         if _present(path) in old.files[path].digests:
-            os.unlink(path)
+            _remove(path, lambda folder: folder in found or not is_free(folder))
+    put = _overwrite if image_id.startswith(SHIPPED_FILE) else _put
     for path in stale:
-        _put(path, content, known[path], new[path].digests[0])
+        put(path, content, known[path], new[path].digests[0])
     if mode is Mode.REPLACE:
         hidden = {path: entry for path, entry in old.files.items() if not is_free(path)}
         _finish(content, found, Listing(image_id, settings, new | hidden), old, stale)
@@ -225,6 +268,8 @@ def _finish(content: int, found: dict[str, os.stat_result], new: Listing, old: L
     files = new.files | {path: old.files[path] for path in new.files.keys() - set(stale)}
     for path in stale:
         status = os.lstat(path)
+        if stat.S_ISREG(status.st_mode) and (status.st_mode ^ found[path].st_mode) & stat.S_IXUSR:
+            os.chmod(path, stat.S_IMODE(found[path].st_mode))
         files[path] = files[path]._replace(size=status.st_size, mtime_ns=status.st_mtime_ns)
     if stale:
         with Closing(os.open(".", _DIRECTORY)) as top:

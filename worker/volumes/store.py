@@ -75,8 +75,6 @@ class Volumes:
         self.kept_by_managers: pruning.AskManagers = pruning.no_managers
         # Copies that a transfer writes to.
         self.receiving: set[str] = set()
-        # Set when a saved volume has got its files. The disk's guard clears it.
-        self.has_saved = asyncio.Event()
         self.directory = directory
         self.identities = Identities(directory)
         self.branches = histories.Branches()

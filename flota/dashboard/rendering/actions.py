@@ -180,9 +180,8 @@ class Job:
             raise ClientError(self.error)
 
     def warn(self, text: str) -> None:
-        tones = {Severity.NOTE: "", Severity.DATA_LOSS: "bad"}
         finding = Finding.of(text)
-        self.say(finding.edited(self.mask), tones.get(finding.severity, "busy"))
+        self.say(finding.edited(self.mask), "" if finding.severity == Severity.NOTE else "busy")
 
 
 class Jobs:

@@ -1,4 +1,4 @@
-"""Relates the VOLUMEs of an image to the mounts of a service. Pure.
+"""Relates the VOLUMEs of an image, and shipped files, to the mounts of a service. Pure.
 
 A task reports the directory of each VOLUME that the next one takes over. Its name is "volume:NAME" for an implicit
 volume (implicit.py), or for a named one that has received the files. It is "TASK-ID/volumes/NUMBER" for one of several
@@ -7,7 +7,7 @@ replicas, and under release 0.11.0.
 See docs/reference/storage.md.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath
 
 from flota.specs.containers.container_settings import absolute_path
@@ -31,15 +31,22 @@ def target_of(mount: Mount) -> str:
     return str(PurePosixPath(absolute_path(mount.target)))
 
 
+def is_shipped(mount: Mount) -> bool:
+    """Whether the mount is a writable copy of an image's files, such as the shipped files of a project."""
+    return mount.image_writable and not mount.read_only
+
+
 def mount_at(path: str, mounts: Iterable[Mount]) -> Mount | None:
-    """The mount whose target is the path."""
-    return next((mount for mount in mounts if target_of(mount) == path), None)
+    """The mount whose target is the path. Shipped files are none, as they only fill the path."""
+    return next((mount for mount in mounts if target_of(mount) == path and not is_shipped(mount)), None)
 
 
 def mount_implicit(task: Task, implicit: Iterable[Mount]) -> None:
     """Give a command or a restore test its service's implicit volumes, like named ones."""
     mounts = task.spec.container.mounts
-    mounts.extend([one for one in implicit if mount_at(one.target, mounts) is None])
+    for one in [one for one in implicit if mount_at(one.target, mounts) is None]:
+        shipped = next((mount for mount in mounts if target_of(mount) == one.target), None)
+        (mounts.add() if shipped is None else shipped).CopyFrom(one)
 
 
 def nearest_mount(path: str, mounts: Iterable[Mount]) -> Mount | None:
@@ -53,6 +60,12 @@ def is_disposable(path: str, mounts: Iterable[Mount]) -> bool:
     mount = nearest_mount(path, mounts)
     is_own = mount is not None and mount.type in (Mount.TYPE_VOLUME, Mount.TYPE_TMPFS)
     return mount is not None and is_own and not mount.read_only and not keeps_writes(mount)
+
+
+def is_given_up(path: str, mounts: Sequence[Mount]) -> bool:
+    """Whether the next task does without the written files: they are disposable, or shipped files have got `:ro`."""
+    mount = mount_at(path, mounts)
+    return is_disposable(path, mounts) or (mount is not None and mount.type == Mount.TYPE_IMAGE)
 
 
 def may_receive(mount: Mount) -> bool:

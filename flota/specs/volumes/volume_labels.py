@@ -14,7 +14,7 @@ REPLACES_FILES = "flota.stack.replaces-files"
 SUBFOLDERS = "flota.stack.subfolders"
 # Of a saved volume: the path at which the task wrote the files.
 SAVED_PATH = "flota.saved.path"
-# The seconds for which that task ran. A saved volume without this label stays until a user removes it.
+# The seconds for which that task ran. No prune removes a volume SERVICE.saved-TIME that lacks this label.
 SAVED_RUN_TIME = "flota.saved.run-time"
 # Marks a NAME.replaced-TIME volume that has only the files which the image's have replaced, not all data of NAME.
 SINGLE_FILES = "flota.replaced.single-files"

@@ -1,4 +1,4 @@
-"""Keeps a single replica with the files that it has written to a VOLUME of its image. Pure.
+"""Keeps a single replica with the files that it has written to a VOLUME of its image, or to shipped files. Pure.
 
 The service's *holder* is the task that started last. Its status names the directories, and which of them hold files.
 Those are implicit volumes, which orchestrator/supervision/implicit_volumes.py records for the rules of all volumes.
@@ -19,9 +19,10 @@ from flota.specs.services.service_tasks import is_another, is_job
 from flota.specs.services.task_templates import expand
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_replica, is_terminal
-from flota.specs.volumes.image_volumes import ending_volumes, is_disposable, mount_at
+from flota.specs.volumes.image_volumes import ending_volumes, is_disposable, is_given_up, mount_at
 from flota.specs.volumes.implicit import are_caches, service_of_implicit
 from flota.specs.volumes.kept_files import NAMED
+from flota.specs.volumes.shipped_files import keeps_shipped_files
 from flota.v1.objects_pb2 import InheritedVolumes, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import TaskState
@@ -60,7 +61,7 @@ def paths_at_risk(holder: Task | None, spec: TaskSpec) -> list[str]:
         return []
     held = (path for path in holder.status.container.held_volumes if not _is_saved(path, holder))
     unmounted = (path for path in held if not _is_mounted(path, holder))
-    return sorted(path for path in unmounted if not is_disposable(path, spec.container.mounts))
+    return sorted(path for path in unmounted if not is_given_up(path, spec.container.mounts))
 
 
 def _is_saved(path: str, task: Task) -> bool:
@@ -114,11 +115,10 @@ def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> Inherit
         InheritedVolumes(makes_volumes=makes_volumes, renewals=service.volume_renewals),
     )
     left.may_start_empty = bool(service.implicit_volumes) and are_caches(service.spec)
+    left.keeps_shipped_files = makes_volumes and keeps_shipped_files(service.spec)
     if holder is None:
         # The record outlasts the tasks, which a recovered swarm lacks.
-        left.held[:] = sorted(
-            path for path in service.implicit_volumes if not is_disposable(path, spec.container.mounts)
-        )
+        left.held[:] = sorted(path for path in service.implicit_volumes if not is_given_up(path, spec.container.mounts))
         left.directories.update({path: NAMED + service.implicit_volumes[path] for path in left.held})
     if holder is None or not (status := holder.status.container).kept_volumes:
         return left
@@ -128,7 +128,7 @@ def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> Inherit
     for path, directory in status.kept_volumes.items():
         # A rollback goes on using the named volume that has received the files. An update may unmount it.
         is_unmounted = is_update and _is_mounted(path, holder) and mount_at(path, spec.container.mounts) is None
-        if not is_unmounted and not is_disposable(path, spec.container.mounts) and not _is_saved(path, holder):
+        if not is_unmounted and not is_given_up(path, spec.container.mounts) and not _is_saved(path, holder):
             left.directories[path] = directory
     left.held[:] = sorted(set(status.held_volumes) & set(left.directories))
     is_own = any(

@@ -1,4 +1,4 @@
-"""Refuses an update, and limits a rollback, that would lose the files in a VOLUME of a single replica's image."""
+"""Refuses an update, and limits a rollback, that would lose a single replica's writes to a VOLUME or to shipped files."""
 
 from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.updates.gate_status import is_new_version
@@ -23,6 +23,7 @@ from flota.specs.volumes.image_volumes import (
 )
 from flota.specs.volumes.implicit import are_caches
 from flota.specs.volumes.kept_files import NAMED
+from flota.specs.volumes.shipped_files import DISPOSABLE_WRITES, shipped_at
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
@@ -40,7 +41,12 @@ def check_files_kept(tx: Transaction, stored: Service, spec: ServiceSpec) -> Non
         return
     for path in image_volumes.paths_at_risk(holder, spec.task):
         if change := _harmful_change(tx, stored.spec, spec, holder, path):
-            raise _refusal(spec, path, change)
+            raise _refusal(spec, path, change, holder)
+    # `:ro` gives up the writes to shipped files, but an image mount does not give up those to a VOLUME.
+    for path in image_volumes.paths_at_risk(holder, stored.spec.task):
+        mount = mount_at(path, spec.task.container.mounts)
+        if mount is not None and mount.type == Mount.TYPE_IMAGE and not shipped_at(path, holder.spec.container.mounts):
+            raise _refusal(spec, path, f"the mount of {mount.source} would hide", holder)
     if is_another(stored.spec.task, spec.task):
         _check_still_mounted(holder, spec)
 
@@ -55,7 +61,7 @@ def check_may_scale(tables: ReadTables, stored: Service, spec: ServiceSpec) -> N
         holder = image_volumes.holder_of(stored, tables)
         for path in image_volumes.paths_at_risk(holder, spec.task):
             if holder is not None and not _is_cache(spec, holder, path):
-                raise _refusal(spec, path, _SECOND_REPLICA)
+                raise _refusal(spec, path, _SECOND_REPLICA, holder)
 
 
 def _is_cache(spec: ServiceSpec, holder: Task, path: str) -> bool:
@@ -87,8 +93,14 @@ def _check_still_mounted(holder: Task, spec: ServiceSpec) -> None:
             )
 
 
-def _refusal(spec: ServiceSpec, path: str, change: Wording) -> FilesAtRisk:
+def _refusal(spec: ServiceSpec, path: str, change: Wording, holder: Task | None = None) -> FilesAtRisk:
     name = spec.annotations.name
+    if holder is not None and shipped_at(path, holder.spec.container.mounts) is not None:
+        return FilesAtRisk(
+            f"service {name} has written to its shipped files at {path}, which " + change + ": to keep the files, "
+            f"mount a new named volume there, which receives them (volumes: [NAME:{path}]); "
+            f"if they are disposable, {DISPOSABLE_WRITES}"
+        )
     text = f"service {name} has files in its image's VOLUME {path}, which " + change
     return FilesAtRisk(text + f": {remedies(path)}")
 

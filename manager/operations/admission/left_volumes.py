@@ -25,6 +25,7 @@ from flota.specs.services.task_templates import example_task, expand
 from flota.specs.task_states import is_replica
 from flota.specs.volumes.claims import Claim, Scope, claims_of
 from flota.specs.volumes.image_volumes import is_disposable, mount_at, target_of
+from flota.specs.volumes.shipped_files import shipped_at
 from flota.stacks.records import unpack
 from flota.stacks.successors import program_of
 from flota.v1.objects_pb2 import Node, Service
@@ -172,7 +173,7 @@ def _left_on(
     )
     if is_disposable(target, mounts) or any(expand(one.source, task, new_node) == name for one in claims_of(spec)):
         return
-    mount = mount_at(target, mounts)
+    mount = mount_at(target, mounts) or shipped_at(target, mounts)
     if mount is None or mount.volume_on_loss != OnLoss.ON_LOSS_EMPTY:
         new_name = expand(mount.source, task, new_node) if mount is not None and mount.type == Mount.TYPE_VOLUME else ""
         yield LeftVolume(service, spec.annotations.name, name, node, target, mount, new_name)

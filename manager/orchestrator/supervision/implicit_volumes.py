@@ -17,16 +17,16 @@ from flota.specs.task_states import is_replica, is_terminal
 from flota.specs.volumes.image_volumes import ending_volumes
 from flota.specs.volumes.implicit import are_caches, implicit_mounts
 from flota.specs.volumes.kept_files import NAMED
+from flota.specs.volumes.shipped_files import keeps_shipped_files
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 
 
 def follow(service: Service, tasks: Sequence[Task], world: World) -> list[Group]:
     """Return the writes that bring the record up to date. They precede all other decisions about the service."""
-    has_volumes = (
-        any(one.status.container.kept_volumes or ending_volumes(one.status.container) for one in tasks)
-        if image_volumes.is_covered(service)
-        else False
+    has_volumes = image_volumes.is_covered(service) and (
+        keeps_shipped_files(service.spec)
+        or any(one.status.container.kept_volumes or ending_volumes(one.status.container) for one in tasks)
     )
     if not (has_volumes or service.implicit_volumes) or not features.supports(world.cluster, features.IMPLICIT_VOLUMES):
         return []
@@ -59,6 +59,7 @@ def _amended(service: Service, replicas: Sequence[Task], holder: Task | None) ->
             changed.implicit_mounts.extend(one for one in mounts if directories.get(one.target) == NAMED + one.source)
         if task is holder and _may_carry_over(task, replicas):
             left.makes_volumes = True
+            left.keeps_shipped_files |= keeps_shipped_files(service.spec)
         if changed != task:
             yield changed
 

@@ -69,9 +69,10 @@ ANONYMOUS = Code(
     "volume-anonymous",
     "copies",
     ADVICE,
-    meaning="A task has written to its [copy of a project's files](project-files.md#files). Each new task starts with "
-    "the project's files again. What its predecessor wrote is in a [saved volume](project-files.md#written-files).",
-    remedy="Save the files while the task runs, and then mount a named volume at that path. If they are disposable, "
+    meaning="A task that runs beside others has written to its [own copy of shipped "
+    "files](storage.md#tasks-side-by-side). Other tasks do not see those writes. When it ends, its node keeps them "
+    "in a saved volume.",
+    remedy="Mount a named volume at the folder that it writes to. If the files are disposable, mount a tmpfs there, or "
     "acknowledge the problem.",
 )
 SPLIT = Code(
@@ -279,7 +280,8 @@ def written_copies(view: View, service: Service) -> Findings:
     if is_job(service) or not any(mount.image_writable for mount in service.spec.task.container.mounts):
         return
     name = service.spec.annotations.name
-    for path in sorted({path for status in _running(view, service) for path in status.written_paths}):
+    running = _running(view, service)
+    for path in sorted({path for one in running for path in one.written_paths if path not in one.kept_volumes}):
         text = f"service {name} has written to its copy of {path}: its next task starts without those files"
         yield ANONYMOUS.problem(service, text, _how_to_mount(service, path), part=path)
 

@@ -52,7 +52,7 @@ STATE_KEPT = Code(
     ADVICE,
     meaning="A failover, a restore, a failed write or your choice has taken a state of a volume out of use. It may "
     "have writes that the volume lacks. The problem names its node, and the size that it had then. No prune "
-    "removes it. [Saved volumes](project-files.md#written-files) are listed too, and have their own rules.",
+    "removes it. [Saved volumes](storage.md#tasks-side-by-side) are listed too.",
     remedy="Mount it in a container, and save what you need. Then remove it with `flota volume rm --node NODE NAME`. "
     "Keep a state from before a failed write until [`volume-write-failed`](#volume-write-failed) is settled.",
 )

@@ -69,6 +69,4 @@ async def check_task(calls: NodeCalls, node: Node, task: Task) -> CheckTaskRespo
         options = mount.volume_driver.options
         if "device" in options:
             options["device"] = expand(options["device"], task, node)
-    if task.node_id == node.id:
-        request.task_id = task.id
     return await calls.ask(node.id, "/flota.v1.VolumeTransfers/CheckTask", request, CheckTaskResponse)

@@ -40,7 +40,7 @@ class Finding(_message.Message):
         """Harmless. Only the first deploy that has it shows it."""
         SEVERITY_WARNING: Finding._Severity.ValueType  # 3
         SEVERITY_DATA_LOSS: Finding._Severity.ValueType  # 4
-        """Data is lost, left behind, or no longer protected."""
+        """Only from leaders before 0.12.0. A change that would lose data is refused."""
 
     class Severity(_Severity, metaclass=_SeverityEnumTypeWrapper): ...
     SEVERITY_UNSPECIFIED: Finding.Severity.ValueType  # 0
@@ -51,7 +51,7 @@ class Finding(_message.Message):
     """Harmless. Only the first deploy that has it shows it."""
     SEVERITY_WARNING: Finding.Severity.ValueType  # 3
     SEVERITY_DATA_LOSS: Finding.Severity.ValueType  # 4
-    """Data is lost, left behind, or no longer protected."""
+    """Only from leaders before 0.12.0. A change that would lose data is refused."""
 
     SEVERITY_FIELD_NUMBER: _builtins.int
     TEXT_FIELD_NUMBER: _builtins.int

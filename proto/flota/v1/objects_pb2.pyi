@@ -1748,6 +1748,7 @@ class InheritedVolumes(_message.Message):
     MAY_START_EMPTY_FIELD_NUMBER: _builtins.int
     MAKES_VOLUMES_FIELD_NUMBER: _builtins.int
     RENEWALS_FIELD_NUMBER: _builtins.int
+    KEEPS_SHIPPED_FILES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node that the task prefers, as it has the directories."""
     image_id: _builtins.str
@@ -1760,6 +1761,8 @@ class InheritedVolumes(_message.Message):
     """The node keeps the files in implicit volumes, and turns the directories into such. A node of 0.11.0 ignores it."""
     renewals: _builtins.int
     """Service.volume_renewals when the task was created."""
+    keeps_shipped_files: _builtins.bool
+    """The node also makes implicit volumes for the task's writable image mounts, as no other task runs beside it."""
     @_builtins.property
     def directories(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """That task's ContainerStatus.kept_volumes and held_volumes, without the disposable ones."""
@@ -1777,10 +1780,11 @@ class InheritedVolumes(_message.Message):
         may_start_empty: _builtins.bool = ...,
         makes_volumes: _builtins.bool = ...,
         renewals: _builtins.int = ...,
+        keeps_shipped_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directories", b"directories", "held", b"held", "image_id", b"image_id", "makes_volumes", b"makes_volumes", "may_start_empty", b"may_start_empty", "node_id", b"node_id", "renewals", b"renewals", "starts_beside", b"starts_beside"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directories", b"directories", "held", b"held", "image_id", b"image_id", "keeps_shipped_files", b"keeps_shipped_files", "makes_volumes", b"makes_volumes", "may_start_empty", b"may_start_empty", "node_id", b"node_id", "renewals", b"renewals", "starts_beside", b"starts_beside"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2423,7 +2423,7 @@ class ContainerStatus(_message.Message):
 
     @_builtins.property
     def written_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The writable image mounts in which the task has changed files."""
+        """The writable image mounts in whose own copies the task has changed files."""
 
     @_builtins.property
     def left_files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:

@@ -633,9 +633,6 @@ class CheckTaskRequest(_message.Message):
 
     MOUNTS_FIELD_NUMBER: _builtins.int
     DEVICES_FIELD_NUMBER: _builtins.int
-    TASK_ID_FIELD_NUMBER: _builtins.int
-    task_id: _builtins.str
-    """Set for a task that is already on this node."""
     @_builtins.property
     def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]:
         """With their templates expanded."""
@@ -647,11 +644,10 @@ class CheckTaskRequest(_message.Message):
         *,
         mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
         devices: _abc.Iterable[_types_pb2.Device] | None = ...,
-        task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "mounts", b"mounts", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "mounts", b"mounts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -662,14 +658,9 @@ class CheckTaskResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     HAS_OTHER_ENGINE_FIELD_NUMBER: _builtins.int
-    WRITTEN_TARGETS_FIELD_NUMBER: _builtins.int
     SHARED_SOURCES_FIELD_NUMBER: _builtins.int
     has_other_engine: _builtins.bool
     """A mount of Docker's socket would lead to another engine than flota."""
-    @_builtins.property
-    def written_targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The targets of the writable image mounts in which the task has changed files."""
-
     @_builtins.property
     def shared_sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The bind sources that hold no data of this node: they are on a network file system, or are sockets or devices."""
@@ -678,12 +669,11 @@ class CheckTaskResponse(_message.Message):
         self,
         *,
         has_other_engine: _builtins.bool = ...,
-        written_targets: _abc.Iterable[_builtins.str] | None = ...,
         shared_sources: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_other_engine", b"has_other_engine", "shared_sources", b"shared_sources", "written_targets", b"written_targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_other_engine", b"has_other_engine", "shared_sources", b"shared_sources"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,7 +1,6 @@
 """A project with relative bind mounts moves from one machine to a followed stack, as in its guide."""
 
 import os
-import re
 from pathlib import Path
 
 import pytest
@@ -64,12 +63,10 @@ def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
 
         db = shop.tasks("db")
         shop.runs(commit({"site/page": "two"}))
-        history = shop.flota("stack", "history", "--format", "{{.Warnings}}", "shop")
-        assert set(re.findall(r"written to its copy of (/\w+)", history)) == {"/copy", "/page"}
         assert on_all_nodes("test ! -e /copy/new; cat /site/page /page") == ["twotwo"] * 2
         assert "Nothing changed" in shop.flota(*deploy, "--ship-files")
         (folder / "site/page").write_text("three")
-        assert "has written" not in swarm.lab.nodes["m1"].exec(["flota", *deploy, "--ship-files"]).stderr
+        shop.flota(*deploy, "--ship-files")
         assert on_all_nodes("cat /page") == ["three"] * 2
         shop.flota("stack", "rollback", "shop")
         assert on_all_nodes("cat /page") == ["two"] * 2
@@ -94,52 +91,3 @@ def test_a_project_keeps_its_files_and_data(make_lab, tmp_path: Path) -> None:
         for content in ("first", "second"):
             shop.runs(commit({"compose.yml": seeded, "seed/page": content}))
             assert shop.flota("exec", "shop_seeded", "cat", "/seed/page") == "three"
-
-
-def test_what_a_task_writes_to_shipped_files_is_saved(make_lab, tmp_path: Path) -> None:
-    m1 = make_lab(1, 0).nodes["m1"]
-    for name in ("data/seed", "data/gone", "data/unchanged", "app/main.py", "shop.db"):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text("shipped\n")
-    text = DB.replace('"./data:/data"', '"./data:/data", "./app:/app", "./shop.db:/shop.db"')
-
-    def deploy(text: str) -> str:
-        (tmp_path / "compose.yml").write_text(text)
-        return m1.exec(["flota", "stack", "deploy", "--ship-files", "-c", f"{tmp_path}/compose.yml", "shop"]).stderr
-
-    def run(script: str) -> str:
-        return m1.flota("exec", "shop_db", "sh", "-ec", script)
-
-    def saved(path: str = "") -> list[str]:
-        return m1.flota("volume", "ls", "--here", "-q", f"--filter=label=flota.saved.path{path and '='}{path}").split()
-
-    deploy(text)
-    run("echo row >>/data/seed; echo new >/data/new; rm /data/gone; echo row >>/shop.db")
-    run("mkdir /app/__pycache__; echo code >/app/__pycache__/main.pyc; touch /app/lock")
-    (tmp_path / "app/main.py").write_text("changed\n")
-    assert "m1 saves them in a volume shop_db.saved-" in deploy(text)
-    wait_until(lambda: saved("/shop.db"), "the saved file")
-    (data,), (file,) = saved("/data"), saved("/shop.db")
-    assert sorted(saved()) == sorted([data, file]), "a cache and a lock are no data"
-    wait_until(lambda: data in m1.exec(["flota", "status"], check=False).stdout, "status names the volume")
-
-    m1.flota("volume", "create", "--label=flota.saved.run-time=1", gone := "gone.saved-20270101-000000-0000")
-    assert gone in m1.flota("volume", "prune", "--all", "--force")
-    assert len(saved()) == 2, "a prune spares those of a service that exists"
-
-    text = text.replace("./data:", "data:").replace("./shop.db:/shop.db", "file:/file")
-    deploy(f"{text}volumes: {{data: {{name: {data}}}, file: {{name: {file}}}}}")
-    assert run("ls /data; cat /data/* /file/shop.db").split() == [
-        "new",
-        "seed",
-        "new",
-        "shipped",
-        "row",
-        "shipped",
-        "row",
-    ]
-    assert len(saved()) == 2, "a task that wrote nothing leaves nothing"
-
-    run("echo line >/app/log")
-    assert m1.flota("stack", "rm", "--volumes", "shop").count("Removing volume shop_db.saved-") == 3
-    assert not saved()

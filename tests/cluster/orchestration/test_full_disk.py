@@ -121,39 +121,18 @@ def test_a_volume_that_fills_the_disk_is_named_and_its_stack_can_be_removed(mach
     wait_until(lambda: "the disk of node m1" not in status(), "the end of the problem", step=0.5)
 
 
-def test_a_saved_volume_gives_way_unless_it_is_small_or_was_used(machine, tmp_path) -> None:
-    labels = ("--label", "flota.saved.path=/app", "--label", "flota.saved.run-time=1")
-    sizes = {f"{name}.saved-20270101-000000-0000": size for name, size in (("small", 1), ("used", 30), ("log", 20))}
-    small, used, log = sizes
-    for name, size in sizes.items():
-        machine.flota("volume", "create", *labels, name)
-        (machine.disk / "volumes" / name / "_data/file").write_bytes(bytes(size << 20))
-    machine.flota("volume", "export", "-o", str(tmp_path / "used.tar"), used)
+def test_a_saved_volume_stays_on_a_full_disk(machine) -> None:
+    name = "shop_web.saved-20270101-000000-0000"
+    machine.flota("volume", "create", "--label", "flota.saved.path=/app", "--label", "flota.saved.run-time=1", name)
+    (file := machine.disk / "volumes" / name / "_data/file").write_bytes(bytes(30 << 20))
     other = machine.disk / "other"
     other.write_bytes(bytes(shutil.disk_usage(machine.disk).free - (3 << 20)))
     try:
-        wait_until(lambda: not (machine.disk / "volumes" / log).exists(), "the deletion", step=0.3)
+        wait_until(lambda: "node-disk-full" in machine.node.flota("status", check=False), "the problem", step=2)
+        assert file.exists()
     finally:
         other.unlink()
-    machine.flota("volume", "rm", small, used)
-
-
-def test_a_saved_volume_gives_way_to_a_running_task_unless_a_stopped_service_mounts_it(machine) -> None:
-    labels = ("--label", "flota.saved.path=/app", "--label", "flota.saved.run-time=1")
-    rows, log = (f"{name}.saved-20270101-000000-0000" for name in ("rows", "log"))
-    machine.flota("volume", "create", *labels, rows)
-    machine.run("stopped", "true", "--replicas", "0", "--mount", f"source={rows},target=/app")
-    machine.flota("volume", "create", *labels, log)
-    for name, size in ((rows, 16), (log, 15)):
-        (machine.disk / "volumes" / name / "_data/file").write_bytes(bytes(size << 20))
-    size = shutil.disk_usage(machine.disk).free - (3 << 20)
-    machine.run("export", f"head -c {size} /dev/zero >/export; exec sleep 1d")
-    try:
-        wait_until(lambda: not (machine.disk / "volumes" / log).exists(), "the deletion", step=0.3)
-        assert "evicted" not in machine.errors("export")
-    finally:
-        machine.flota("service", "rm", "export", "stopped")
-    machine.flota("volume", "rm", rows)
+    machine.flota("volume", "rm", name)
 
 
 def test_a_one_off_task_deletes_a_file_from_the_volume_that_fills_the_disk(machine) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import copy
 import json
-from unittest.mock import patch
 
 import pytest
 
@@ -177,25 +176,17 @@ async def test_a_deploy_names_another_engine_and_a_node_that_does_not_answer():
 
 
 @on_virtual_time
-async def test_only_a_change_that_replaces_a_task_names_the_files_that_end_with_it():
+async def test_status_names_the_writes_to_an_own_copy_but_not_those_that_a_volume_keeps():
     async with swarm() as world:
-        world.operations.check_task, world.with_path = world.check_task, set(world.agents)
-        keys = "volumes: [{type: image, source: 'files:1', target: /app, image: {x-writable: true}}]"
-        await deploy(world, db=keys)
+        await deploy(world, db="volumes: [{type: image, source: 'files:1', target: /app, image: {x-writable: true}}]")
         (task,) = copy.deepcopy(world.running())
-        task.status.container.unmounted_volumes.append("/queue")
         task.status.container.written_paths.append("/app")
         await world.store.update(lambda tx: tx.update(task))
-        world.check_response.written_targets.append("/app")
-        assert not await deploy(world, db=f"{keys}, deploy: {{labels: [a=b]}}")
-        status = "\n".join(await problems(world, "volume-anonymous"))
-        drain = await preview_drain(world, task.node_id)
-        with patch.object(world, "check_task", side_effect=Unavailable("no session")):
-            unreachable = await preview_drain(world, task.node_id)
-        assert "could not check" in unreachable
-        for said in (status, drain, unreachable, await deploy(world, db=f"{keys}, environment: [V=2]")):
-            assert "/queue" not in said
-            assert "written to its copy of /app" in said
+        assert "written to its copy of /app" in "".join(await problems(world, "volume-anonymous"))
+        (task,) = copy.deepcopy(world.running())
+        task.status.container.kept_volumes["/app"] = "volume:shop_db.app-0123456789ab"
+        await world.store.update(lambda tx: tx.update(task))
+        assert not await problems(world, "volume-anonymous")
 
 
 @on_virtual_time

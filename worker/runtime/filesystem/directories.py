@@ -4,10 +4,13 @@ import os
 from collections.abc import Set
 from pathlib import Path
 
-from flota.base.files.path_checks import exists, is_dir
+from flota.base.files.path_checks import exists, is_dir, matching
 from flota.worker.runtime.execution.monitor import Record
 from flota.worker.runtime.filesystem import mounts
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths, container_paths
+
+# How the directories begin whose files have yet to reach a volume. They stay as long as the log.
+UNSAVED = "unsaved-"
 
 
 class Directories:
@@ -36,20 +39,24 @@ class Directories:
             # The bundle was in memory and is gone after a reboot. The log is still useful.
             found[name] = Record.lost() if exists(self.paths(name).log) else None
         for name in found.keys() - again:
-            if found[name] is None and exists(self.anonymous_volumes(name)):
+            if found[name] is None and self._with_files(name):
                 # Only the task's controller knows whether the anonymous volumes can be deleted.
                 found[name] = Record.lost()
         return found
+
+    def _with_files(self, container_id: str) -> list[Path]:
+        volumes, unsaved = self.anonymous_volumes(container_id), matching(self.paths(container_id).state, f"{UNSAVED}*")
+        return [volumes, *unsaved] if exists(volumes) else unsaved
 
     def delete(self, container_id: str, keep_log: bool, keep_files: bool) -> None:
         """Unmount and delete a container's directories. Blocks. Raises OSError."""
         paths = self.paths(container_id)
         mounts.unmount_directories(paths.bundle)
-        volumes = self.anonymous_volumes(container_id)
-        kept = keep_log and (exists(paths.log) or exists(volumes))
+        with_files = self._with_files(container_id) if keep_log else []
+        kept = keep_log and (exists(paths.log) or with_files)
         disk = [paths.state]
         if kept:
-            disk = [path for path in paths.state.iterdir() if is_dir(path) and path != volumes]
+            disk = [path for path in paths.state.iterdir() if is_dir(path) and path not in with_files]
         if keep_files:
             disk = []
         for directory in (self._runtime_states / container_id, *disk, paths.bundle):

@@ -1,4 +1,4 @@
-"""Chooses the directories of the VOLUMEs in a task's image. Everything here blocks.
+"""Chooses the directories of the VOLUMEs in a task's image, and of its shipped files. Everything here blocks.
 
 flota/specs/volumes/image_volumes.py explains the names of these directories.
 """
@@ -22,6 +22,7 @@ from flota.specs.volumes.claims import keeps_writes
 from flota.specs.volumes.image_volumes import (
     WEB_ROOT,
     is_disposable,
+    is_shipped,
     is_transient,
     may_receive,
     mount_at,
@@ -31,6 +32,7 @@ from flota.specs.volumes.image_volumes import (
 )
 from flota.specs.volumes.implicit import name_for, service_of_implicit
 from flota.specs.volumes.kept_files import NAMED
+from flota.specs.volumes.shipped_files import shipped_at
 from flota.v1.objects_pb2 import Task
 from flota.worker.runtime.configuration.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container
@@ -104,8 +106,12 @@ def choose(container: Container, paths: ContainerPaths, places: Places) -> None:
     given = task.spec.container.mounts
     if not (container.again or plan.kept):
         plan.kept.update(_inherit(container, places))
+    for mount in (
+        filter(is_shipped, given) if task.inherited_volumes.keeps_shipped_files and not container.again else ()
+    ):
+        plan.kept.setdefault(target_of(mount), _new_volume(task, target_of(mount)))
     for number, path in enumerate(container.image.volumes, len(given)):
-        if path in plan.kept or is_transient(path) or mount_at(path, given):
+        if path in plan.kept or is_transient(path) or mount_at(path, given) or shipped_at(path, given):
             continue
         content = rootfs_paths.resolve(paths.rootfs, path)
         if task.merges_image_volumes and _is_in_storage(container, path) and not _has_entries(content):
@@ -157,6 +163,8 @@ def _inherit(container: Container, places: Places) -> dict[str, str]:
 def _is_needed(container: Container, path: str, data: Path) -> bool:
     """Whether the task mounts the directory. Written files stay in place also if the new image lacks the VOLUME."""
     left, is_declared = container.task.inherited_volumes, path in container.image.volumes
+    if shipped_at(path, container.task.spec.container.mounts) is not None:
+        return left.keeps_shipped_files or implicit.has_writes(data)
     if is_declared and not _is_in_storage(container, path):
         return True
     return (is_declared or left.makes_volumes) and (

@@ -4,26 +4,29 @@ A `directory` or `volume` is a value of `ContainerStatus.kept_volumes`. The task
 """
 
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from flota.base.background import in_thread
-from flota.base.files.path_checks import is_dir
+from flota.base.files.path_checks import is_dir, lexists
 from flota.rpc.errors import FlotaError
+from flota.specs.volumes.image_volumes import is_shipped, mount_at, target_of
 from flota.specs.volumes.implicit import labels_for, name_for
 from flota.specs.volumes.kept_files import NAMED
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Mount
 from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.runtime.filesystem import rootfs_paths
 from flota.worker.runtime.filesystem.directories import Directories
+from flota.worker.runtime.filesystem.mounts import Mounter, delete, unmount_below
 from flota.worker.runtime.security.user_namespace import UserNamespace
-from flota.worker.runtime.storage import image_volumes, left_files, project_mounts, written_copies
+from flota.worker.runtime.storage import image_volumes, left_files, project_mounts, shipped_files, written_copies
 from flota.worker.volumes import implicit, saved
 from flota.worker.volumes.filling import copy_up
-from flota.worker.volumes.refresh import Mode, read_listing
+from flota.worker.volumes.refresh import SHIPPED_FILE, SHIPPED_FOLDER, Mode, read_listing
 from flota.worker.volumes.store import Volumes
 
 
@@ -39,6 +42,14 @@ async def carry_over(volumes: Volumes, places: image_volumes.Places, task: Task,
     return NAMED + name if is_volume else directory
 
 
+def _give(data: Path, seed: shipped_files.Seed, users: UserNamespace | None) -> None:
+    """Give a volume to its container's user. On a disk of the volumes' own, no mount shifts the owners. Blocks."""
+    if users is None or users.inside(data) != data:
+        shipped_files.give_volume(data, seed.uid, seed.gid)
+    elif seed.uid or data.stat().st_uid < users.ids.first_user:
+        shipped_files.give_volume(data, users.ids.first_user + seed.uid, users.ids.first_group + seed.gid)
+
+
 @dataclass(frozen=True)
 class KeptFiles:
     """Finds those files, and moves them into named volumes. Owned by the Runtime."""
@@ -47,6 +58,7 @@ class KeptFiles:
     _volumes: Volumes
     _in_thread: Callable[[Callable[[], bool]], Awaitable[bool]]
     _users: Callable[[], UserNamespace | None] = lambda: None
+    _mounter: Callable[[], Mounter] | None = None
 
     def left_directories(self, container_id: str, number: int, target: str) -> dict[str, str]:
         """The directories with the files that are left in the anonymous volume with this index, by their paths.
@@ -64,9 +76,46 @@ class KeptFiles:
         """Whether the container has changed files in its image mount with this index. Blocks."""
         return project_mounts.has_writes(self._directories.paths(container_id), number)
 
-    async def save_writes(self, task: Task, number: int) -> None:
-        """Save an ended task's writes to its image mount with this index. Raises ContainerError, OSError."""
-        await written_copies.save(task, number, self._directories.paths(task.id), self._volumes)
+    async def save_writes(self, task: Task, number: int, volume: str = "") -> str:
+        """Move an ended task's writes to its image mount with this index into an implicit `volume`, or a saved one.
+
+        Returns the volume's name; empty if there were no writes. Raises ContainerError, OSError.
+        """
+        mount, paths = task.spec.container.mounts[number], self._directories.paths(task.id)
+        name = volume.removeprefix(NAMED) or saved.merged_name(task, target_of(mount))
+        labels = None if volume else saved.labels_for(task, target_of(mount), None)
+        return name if await written_copies.save(mount, number, paths, self._volumes, name, labels) else ""
+
+    async def carry_over_shipped(self, task: Task, number: int, layers: Sequence[str]) -> str:
+        """Make the implicit volume of a running container that has its own copy of an image mount, and return it.
+
+        It has the files of `layers`, and gets the container's writes from `save_writes`. Raises OSError, ContainerError.
+        """
+        assert self._mounter is not None
+        mount, mounter, paths = task.spec.container.mounts[number], self._mounter(), self._directories.paths(task.id)
+        path, place = target_of(mount), paths.bundle / "images" / str(number) / "original"
+        name = name_for(task, path, task.id + path)
+
+        def mount_seed() -> shipped_files.Seed:
+            unmount_below(place)
+            delete(place)
+            for directory in ("whole", "empty"):
+                (place / directory).mkdir(parents=True)
+            mounter.lowers(place / "whole", place / "empty", layers)
+            # The files of a copy have their container's user, and no idmapped mount shifts the layer.
+            own = paths.state / "images" / str(number) / "upper" / mount.image_subpath
+            uid, gid = (own.lstat().st_uid, own.lstat().st_gid) if lexists(own) else (0, 0)
+            return shipped_files.seed_of(place, place / "whole", mount, layers, uid, gid)
+
+        seed = await mounter.call(mount_seed)
+        data = await self._volumes.use(
+            task.id, Mount(source=name, volume_labels=labels_for(task, path)), Path(seed.content)
+        )
+        async with self._volumes.lock(name):
+            version = seed.version, implicit.settings_of(task)
+            await implicit.refresh(Mode.NOTE, Path(seed.content), data, version, (), None)
+            await in_thread(shipped_files.give_volume, data, seed.uid, seed.gid)
+        return NAMED + name
 
     def holds_files(self, directory: str) -> bool:
         """Whether the directory holds other files than its image's. Blocks. Raises OSError, BadContainer."""
@@ -107,18 +156,27 @@ class KeptFiles:
             raise ContainerError(f"the image's files in volume {name} could not be updated: {error}") from None
 
     async def _refresh(self, mode: Mode, task: Task, image_id: str, path: str, data: Path) -> None:
-        paths, version = self._directories.paths(task.id), (image_id, implicit.settings_of(task))
-        content = await in_thread(rootfs_paths.resolve, paths.rootfs, path)
-        listing = await in_thread(read_listing, data)
-        if (listing.image_id, listing.settings) == version:
-            return
-        if not listing.files and not await in_thread(image_volumes.holds_files, content):
+        paths, given = self._directories.paths(task.id), task.spec.container.mounts
+        listing, users = await in_thread(read_listing, data), None if task.spec.container.userns else self._users()
+        number = next((number for number, one in enumerate(given) if is_shipped(one) and target_of(one) == path), None)
+        if number is not None and (seed := await in_thread(shipped_files.read_seed, paths.bundle / f"images/{number}")):
+            content, image_id = Path(seed.content), seed.version
+            await in_thread(_give, data, seed, users)
+        else:
+            # A written file that is no longer shipped stays as it is. So do the files that a named volume has received.
+            is_received = listing.image_id.startswith(SHIPPED_FOLDER) and mount_at(path, given) is not None
+            if listing.image_id.startswith(SHIPPED_FILE) or (
+                is_received and await in_thread(implicit.has_writes, data)
+            ):
+                return
+            content = await in_thread(rootfs_paths.resolve, paths.rootfs, path)
+            if not listing.files and not await in_thread(image_volumes.holds_files, content):
+                return
+        if (listing.image_id, listing.settings) == (version := (image_id, implicit.settings_of(task))):
             return
         mounts = json.loads(await in_thread(paths.config.read_bytes))["mounts"]
         below = image_volumes.mount_points_below(path, (mount["destination"] for mount in mounts))
-        await implicit.refresh(
-            mode, content, data, version, below, None if task.spec.container.userns else self._users()
-        )
+        await implicit.refresh(mode, content, data, version, below, users)
 
     async def remove_if_unwritten(self, volume: str) -> None:
         """Delete an implicit volume that no container uses, if it has only the files of an image."""

@@ -54,7 +54,7 @@ def give_files(top: Path, account: Account, users: UserNamespace | None) -> None
 
 
 def has_writes(paths: ContainerPaths, number: int) -> bool:
-    """Whether a container's program has changed or removed a file in the writable image mount with this index."""
+    """Whether a container's program has written a file with content to its copy of the image mount with this index."""
     # The writable layer also has mount points, and the files that `give_files` has copied. Both are older.
     with suppress(FileNotFoundError):
         created_at = Record.written_at(paths.bundle)
@@ -63,7 +63,8 @@ def has_writes(paths: ContainerPaths, number: int) -> bool:
             with suppress(FileNotFoundError), os.scandir(waiting.pop()) as entries:
                 for entry in entries:
                     if not entry.is_dir(follow_symlinks=False):
-                        if entry.stat(follow_symlinks=False).st_ctime_ns > created_at:
+                        status = entry.stat(follow_symlinks=False)
+                        if status.st_size and status.st_ctime_ns > created_at:
                             return True
                     elif entry.name != "__pycache__":
                         waiting.append(entry.path)

@@ -1,37 +1,65 @@
-"""Saves what an ended task has written to its copies of shipped files. See docs/reference/project-files.md."""
+"""Moves what an ended task has written to its own copies of shipped files into a volume."""
 
 import os
 import stat
-from datetime import UTC, datetime
+from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 
 from flota.base.background import in_thread
-from flota.base.files.path_checks import exists, is_dir
-from flota.base.wall_time import wall_time_ns
-from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import Mount
-from flota.worker.runtime.configuration import mount_config
+from flota.base.files.descriptors import Closing
+from flota.base.files.path_checks import exists, is_dir, matching
+from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.runtime.execution.monitor import Record
+from flota.worker.runtime.filesystem import mounts
+from flota.worker.runtime.filesystem.directories import UNSAVED
 from flota.worker.runtime.filesystem.rootfs import ContainerPaths
-from flota.worker.volumes import saved
+from flota.worker.volumes.merging import Conflict, merge
+from flota.worker.volumes.refresh import SHIPPED_FILE, read_listing
 from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer.system import sync_file_system
 
 
-async def save(task: Task, number: int, paths: ContainerPaths, volumes: Volumes) -> None:
-    """Move the writes to the image mount with this index into a new volume. The container must have ended.
+async def save(
+    mount: Mount, number: int, paths: ContainerPaths, volumes: Volumes, name: str, labels: Mapping[str, str] | None
+) -> bool:
+    """Merge the writes to the image mount with this index into a volume. Return whether there were any.
 
-    The call may be repeated. Raises ContainerError, OSError.
+    Without `labels`, the volume is an implicit one, which has the unchanged files. The container must have ended, and
+    may be removed with `keep_log` after a failure. The call may be repeated. Raises ContainerError, OSError.
     """
-    mount, place = task.spec.container.mounts[number], paths.state / "images" / str(number)
-    if not await in_thread(is_dir, place / "upper"):
-        return
-    creation = await in_thread(_creation, place, paths)
-    if last_write := await in_thread(_drop_unwritten, place / "upper", creation):
-        written_at = datetime.fromtimestamp(last_write / 1e9, UTC)
-        name = saved.name_for(task, written_at, f"{task.id}/{number}/{creation.start}")
-        run_time = (wall_time_ns() - creation.start) // 10**9
-        labels = saved.labels_for(task, mount_config.target(mount.target), run_time)
-        await saved.save(volumes, await in_thread(_mounted_part, place / "upper", mount), name, labels)
+    await in_thread(_set_apart, mount, number, paths)
+    directories = await in_thread(matching, paths.state, f"{UNSAVED}{number}-*")
+    for directory in directories:
+        await volumes.create(name, Driver(), labels or {})
+        async with volumes.lock(name):
+            conflict = await in_thread(_conflict, volumes, name, is_implicit=labels is None)
+            await in_thread(_merge, directory, volumes.mountpoint(name), conflict)
+        volumes.changed()
+    return bool(directories)
+
+
+def _conflict(volumes: Volumes, name: str, *, is_implicit: bool) -> Conflict:
+    if not is_implicit:
+        return Conflict.RENAME_ARRIVING if volumes.users(name) else Conflict.RENAME_PRESENT
+    is_single_file = read_listing(volumes.mountpoint(name)).image_id.startswith(SHIPPED_FILE)
+    return Conflict.OVERWRITE if is_single_file else Conflict.REPLACE
+
+
+def _set_apart(mount: Mount, number: int, paths: ContainerPaths) -> None:
+    """Take the written files out of the container's layer. That is a rename, which also works on a full disk."""
+    place = paths.state / "images" / str(number)
+    if is_dir(place / "upper") and _drop_unwritten(place / "upper", creation := _creation(place, paths)):
+        _mounted_part(place / "upper", mount).rename(paths.state / f"{UNSAVED}{number}-{creation.start}")
+
+
+def _merge(directory: Path, data: Path, conflict: Conflict) -> None:
+    # The container's layer is volatile, so not even its program's fsync has reached the disk.
+    with Closing(os.open(directory, os.O_RDONLY | os.O_DIRECTORY)) as source:
+        sync_file_system(source)
+    if not os.listdir(data):
+        os.chown(data, (status := directory.stat()).st_uid, status.st_gid)
+    merge(directory, data, conflict)
+    mounts.delete(directory)
 
 
 def _creation(place: Path, paths: ContainerPaths) -> range:
@@ -44,23 +72,27 @@ def _creation(place: Path, paths: ContainerPaths) -> range:
     return range((place / "base").stat().st_mtime_ns, end + 1)
 
 
-def _drop_unwritten(upper: Path, creation: range) -> int:
-    """Delete whiteouts, mount points, and the files that `give_files` has copied.
+def _drop_unwritten(upper: Path, creation: range) -> bool:
+    """Delete whiteouts, mount points, the files that `give_files` has copied, and those with only new attributes.
 
-    Return the time of the last write, or 0 if only empty files and Python's cache are left.
+    Return whether more is left than empty files and Python's cache.
     """
-    last_write, waiting = 0, [str(upper)]
+    is_written, waiting = False, [str(upper)]
     while waiting:
         with os.scandir(folder := waiting.pop()) as entries:
             for entry in entries:
                 status = entry.stat(follow_symlinks=False)
                 if stat.S_ISDIR(status.st_mode):
                     waiting.append(entry.path)
-                elif stat.S_IFMT(status.st_mode) not in (stat.S_IFREG, stat.S_IFLNK) or status.st_ctime_ns in creation:
+                elif (
+                    stat.S_IFMT(status.st_mode) not in (stat.S_IFREG, stat.S_IFLNK)
+                    or status.st_ctime_ns in creation
+                    or "trusted.overlay.metacopy" in os.listxattr(entry.path, follow_symlinks=False)
+                ):
                     os.unlink(entry.path)
                 elif status.st_size and not folder.endswith("/__pycache__"):
-                    last_write = max(last_write, status.st_ctime_ns)
-    return last_write
+                    is_written = True
+    return is_written
 
 
 def _mounted_part(upper: Path, mount: Mount) -> Path:

@@ -50,9 +50,7 @@ class TransferCalls:
         images: ImageStore,
         membership: Callable[[], tuple[Identity, str]],
         way_to: WayTo = as_advertised,
-        has_written: Callable[[str, int], bool] = lambda task_id, number: False,
     ) -> None:
-        self._has_written = has_written
         self._way_to = way_to
         self._copies = copies
         self._volumes: Volumes = copies.volumes
@@ -166,7 +164,7 @@ class TransferCalls:
         """Fails if this node lacks a path or a device that the task needs."""
         with as_api_errors():
             shared = await requirements.check(request)
-            response = await asyncio.to_thread(requirements.describe, request, self._has_written)
+            response = await asyncio.to_thread(requirements.describe, request)
             response.shared_sources.extend(shared)
             return response
 

@@ -62,13 +62,9 @@ def _is_shared(path: Path) -> bool:
     return file_system_of(path) in _SHARED
 
 
-def describe(request: CheckTaskRequest, has_written: Callable[[str, int], bool]) -> CheckTaskResponse:
+def describe(request: CheckTaskRequest) -> CheckTaskResponse:
     """Return what a plan needs to know about the task's mounts. Blocks. Raises OSError."""
-    response = CheckTaskResponse(has_other_engine=any(is_other_engine(mount.source) for mount in request.mounts))
-    for number, mount in enumerate(request.mounts):
-        if request.task_id and mount.image_writable and has_written(request.task_id, number):
-            response.written_targets.append(mount.target)
-    return response
+    return CheckTaskResponse(has_other_engine=any(is_other_engine(mount.source) for mount in request.mounts))
 
 
 def _is_local_path(mount: Mount) -> bool:

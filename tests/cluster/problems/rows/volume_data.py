@@ -114,7 +114,8 @@ def mount_above_the_images_volume(scene):
 @row("volume-anonymous", "services", "forgetful", "has written to its copy of /app")
 def write_to_shipped_files(scene):
     mount = "type=image,source=busybox,target=/app,image-writable=true"
-    scene.service("forgetful", *ON_M1, "--mount", mount, script="echo 1 >/app/rows; exec sleep 1d")
+    flags = (*ON_M1, "--update-order", "start-first", "--mount", mount)
+    scene.service("forgetful", *flags, script="echo 1 >/app/rows; exec sleep 1d")
     scene.run_fix((yield), VOLUME="remembered")
 
 

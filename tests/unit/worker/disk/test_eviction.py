@@ -5,8 +5,8 @@ import itertools
 import pytest
 
 from flota.v1.local_pb2 import DiskItem
-from flota.worker.disk.eviction import Measurement, victim, without_freed
-from flota.worker.disk.guard import Space, causes, saved_to_delete
+from flota.worker.disk.eviction import Measurement, victim
+from flota.worker.disk.guard import Space, causes
 from flota.worker.disk.usage_scan import LAYER, LOG, VOLUME, measure
 
 
@@ -27,26 +27,6 @@ from flota.worker.disk.usage_scan import LAYER, LOG, VOLUME, measure
 )
 def test_only_a_layer_that_fills_the_disk_is_evicted(layers, earlier, evicted) -> None:
     assert victim(Measurement(96, layers), earlier, reserve=5) == evicted
-
-
-@pytest.mark.parametrize(("layer", "evicted"), [(40, None), (90, "a")], ids=["other files grow", "the layer grows"])
-def test_deleted_files_do_not_hide_what_takes_their_place(layer, evicted) -> None:
-    before = without_freed(Measurement(30, {"a": 0}), Measurement(46, {"a": 40}))
-    assert victim(Measurement(96, {"a": layer}), [before], reserve=5) == evicted
-
-
-@pytest.mark.parametrize(
-    ("sizes", "deleted"),
-    [
-        pytest.param({"rows": 1, "log": 300, "earlier": 200}, ["log"], id="until there is room"),
-        pytest.param({"a": 40, "b": 39, "c": 38, "d": 37}, ["a", "b"], id="several"),
-        pytest.param({"rows": 1, "log": 55}, ["log"], id="the rest would not help"),
-        pytest.param({"rows": 1, "uploads": 40}, [], id="something else fills the disk"),
-    ],
-)
-def test_only_saved_volumes_that_fill_the_disk_are_deleted(sizes, deleted) -> None:
-    volumes = [DiskItem(volume=name, bytes=size) for name, size in sizes.items()]
-    assert saved_to_delete(volumes, Space("bytes", 1000, 0, 50)) == deleted
 
 
 def test_large_volumes_logs_and_layers_are_named() -> None:

@@ -11,7 +11,6 @@ from flota.manager.volumes.moves.nodes import CalledTransferNodes
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.types_pb2 import Mount
 from flota.worker.runtime.filesystem import engine_socket
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volumes
@@ -37,7 +36,6 @@ def nodes(tmp_path, fetched):
         Copies(Volumes(tmp_path / "volumes")),
         SimpleNamespace(provide=provide),
         None,
-        has_written=lambda task_id, number: number > 0,
     )
 
     async def ask(node_id, method, request, kind):
@@ -113,11 +111,3 @@ async def test_a_bind_source_must_exist_unless_it_is_created(nodes, tmp_path):
     await nodes.check_task(NODE, task_with(f"{mount},bind-create-src"))
     with pytest.raises(FailedPrecondition, match="missing"):
         await nodes.check_task(NODE, task_with(mount))
-
-
-@pytest.mark.parametrize(("node_id", "expected"), [(NODE.id, ["/1"]), ("other", [])])
-async def test_a_tasks_own_node_names_the_image_mounts_that_it_has_written_to(nodes, node_id, expected):
-    task = Task(id="task", node_id=node_id)
-    for number in range(3):
-        task.spec.container.mounts.add(type=Mount.TYPE_IMAGE, target=f"/{number}", image_writable=number < 2)
-    assert (await nodes.check_task(NODE, task)).written_targets == expected

@@ -3,9 +3,7 @@
 import errno
 import os
 import shutil
-from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -27,7 +25,6 @@ async def save(volumes, number, run_time=None, path="/data"):
     labels = {SAVED_PATH: path} | ({} if run_time is None else {SAVED_RUN_TIME: str(run_time)})
     await saved.save(volumes, data, name := f"db.saved-20270101-000000-{number:04}", labels)
     assert not data.exists()
-    assert volumes.has_saved.is_set()
     return name
 
 
@@ -35,20 +32,10 @@ def rows(volumes):
     return [int((volumes.mountpoint(volume.name) / "rows").read_text()) for volume in volumes.all()]
 
 
-async def test_a_crash_loop_does_not_push_out_the_files_of_a_long_run(volumes):
+async def test_no_saved_volume_pushes_out_another(volumes):
     for number, run_time in enumerate((9000, 1, 500, 1, 1, 1)):
         await save(volumes, number, run_time)
-    assert rows(volumes) == [0, 2, 5]
-
-
-async def test_the_limit_spares_what_a_leave_has_saved_what_was_used_and_other_paths(volumes):
-    await save(volumes, 0)
-    await save(volumes, 1, 1, "/other")
-    await volumes.hold_existing("task", await save(volumes, 2, 1))
-    await volumes.release("task")
-    for number in range(3, 7):
-        await save(volumes, number, 100)
-    assert rows(volumes) == [0, 1, 2, 4, 5, 6]
+    assert rows(volumes) == [0, 1, 2, 3, 4, 5]
 
 
 @pytest.mark.parametrize(("run_time", "is_answered", "left"), [(1, True, []), (1, False, [0]), (None, True, [0])])
@@ -68,7 +55,7 @@ async def test_a_prune_needs_the_managers_consent_and_spares_what_a_leave_saved(
 async def test_a_leave_keeps_what_the_end_of_its_task_has_saved(volumes, labels):
     name = await save(volumes, 0, 1)
     assert await saved.confirm(volumes, name, {SAVED_PATH: "/data", **labels})
-    assert bool(saved.expiring(volumes)) == bool(labels)
+    assert (SAVED_RUN_TIME in volumes.get(name).labels) == bool(labels)
     assert not await saved.confirm(volumes, "missing", labels)
 
 
@@ -87,12 +74,9 @@ def another_disk(monkeypatch):
     )
 
 
-@pytest.mark.parametrize(("run_time", "free", "expected"), [(1, 1 << 30, [7]), (1, 1, []), (None, 1, [7])])
-async def test_a_copy_to_another_disk_leaves_room_there(volumes, another_disk, monkeypatch, run_time, free, expected):
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=free))
-    with nullcontext() if expected else pytest.raises(OSError, match="half of the volumes' free space"):
-        await save(volumes, 7, run_time)
-    assert rows(volumes) == expected
+async def test_the_files_are_copied_to_another_disk(volumes, another_disk):
+    await save(volumes, 7, 1)
+    assert rows(volumes) == [7]
 
 
 @pytest.mark.parametrize("earlier", [[], [0]])

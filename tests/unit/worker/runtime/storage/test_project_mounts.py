@@ -25,4 +25,6 @@ def test_only_files_that_changed_after_the_creation_are_writes(tmp_path):
         path.touch()
     assert not has_writes(paths, 0)
     os.utime(record, (1, 1))
+    assert not has_writes(paths, 0), "an empty lock file"
+    file.write_text("row")
     assert (has_writes(paths, 0), has_writes(paths, 1)) == (True, False)

@@ -1,0 +1,28 @@
+"""Says which tasks keep their writes to shipped files in an implicit volume. Pure.
+
+Shipped files are a writable image mount. Tasks that run side by side have their own copies instead, and tie nothing.
+"""
+
+from collections.abc import Iterable
+
+from flota.specs.services.replicas import has_one_replica
+from flota.specs.services.service_tasks import is_job
+from flota.specs.volumes.image_volumes import is_shipped, target_of
+from flota.specs.volumes.writers import starts_first
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount
+
+DISPOSABLE_WRITES = "add `x-flota: {lost_after: 15s}`, or add `:ro` and a tmpfs at the folder that it writes to"
+
+
+def shipped_at(path: str, mounts: Iterable[Mount]) -> Mount | None:
+    """Return the writable image mount whose target is the path."""
+    return next((mount for mount in mounts if is_shipped(mount) and target_of(mount) == path), None)
+
+
+def keeps_shipped_files(spec: ServiceSpec) -> bool:
+    """Whether the service has shipped files, and runs one task at a time."""
+    if not any(map(is_shipped, spec.task.container.mounts)) or is_job(Service(spec=spec)):
+        return False
+    return has_one_replica(spec) and not spec.canary.steps and not starts_first(spec, spec.update)

@@ -1,0 +1,125 @@
+"""What tasks write to shipped files stays: in an implicit volume for a single replica, and otherwise in a saved one."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.waiting import wait_until
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
+STACK = """
+services:
+  web:
+    image: busybox:latest
+    init: true
+    command: sleep 1000
+    user: "1000"
+    environment: [V=1]
+    deploy: {update_config: {monitor: 500ms}, rollback_config: {monitor: 0s}, replicas: 1}
+    volumes: ["./app:/app", "./shop.db:/shop.db", "./app/conf:/app/conf:ro"]
+"""
+
+
+class Project:
+    def __init__(self, node, folder: Path) -> None:
+        self.node, self.folder, self.text = node, folder, STACK
+        self.write(**{"app/main": "1", "app/seed": "1", "app/old/file": "1", "app/conf/a": "1", "shop.db": "1"})
+
+    def write(self, **files: str) -> None:
+        for name, text in files.items():
+            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.folder / name).write_text(f"{text}\n")
+
+    def deploy(self, old: str = "", new: str = "", *, check: bool = True) -> str:
+        (file := self.folder / "compose.yml").write_text(text := self.text.replace(old, new))
+        self.text = text if check else self.text
+        return self.node.exec(["flota", "stack", "deploy", "--ship-files", "-c", str(file), "shop"], check=check).stderr
+
+    def run(self, script: str, task: str = "shop_web") -> str:
+        return " ".join(self.node.flota("exec", task, "sh", "-ec", script).split())
+
+    def volumes(self, part: str) -> list[str]:
+        return [name for name in self.node.flota("volume", "ls", "--here", "-q").split() if part in name]
+
+    def files(self, part: str) -> dict[str, str]:
+        tops = [top for name in self.volumes(part) for top in self.node.disk.glob(f"flota/**/volumes/{name}/_data")]
+        found = ((top, path) for top in tops for path in top.rglob("*") if path.is_file())
+        return {str(path.relative_to(top)): " ".join(path.read_text().split()) for top, path in found}
+
+    def is_tied(self) -> bool:
+        return self.node.exec(["flota", "status"], check=False).stdout.count("implicit volume") == 2
+
+
+def test_a_single_replica_keeps_its_writes(make_lab, tmp_path: Path) -> None:
+    m1 = make_lab(1, 1).nodes["m1"]
+    m1.flota("node", "update", "--availability", "pause", "m1")
+    shop = Project(m1, tmp_path)
+    shop.deploy()
+    m1.flota("node", "update", "--availability", "active", "m1")
+    shop.run("mkdir /app/__pycache__; echo code >/app/__pycache__/main.pyc; touch /app/lock")
+    m1.flota("service", "update", "--dry-run", "--replicas", "2", "shop_web")
+    shop.run("echo photo >/app/upload; echo row >>/app/seed; echo row >>/shop.db")
+    wait_until(shop.is_tied, "the record", step=1)
+    assert "has written to its shipped files at /app" in shop.deploy("replicas: 1", "replicas: 2", check=False)
+
+    (tmp_path / "app/old/file").unlink()
+    (tmp_path / "app/old").rmdir()
+    for version in "23":
+        shop.write(**{"app/main": version})
+        assert "shipped files that its task has changed in /app may be restored" in shop.deploy()
+    assert shop.run("test ! -e /app/old; cat /app/main /app/upload /app/seed /shop.db") == "3 photo 1 row 1 row"
+    m1.flota("node", "update", "--availability", "drain", "--wait", "w1")
+    assert shop.run("echo more >>/shop.db; cat /app/upload /shop.db") == "photo 1 row more"
+    assert m1.flota("run", "--volumes", "shop_web", "cat", "/app/upload", "/shop.db").split()[::3] == ["photo", "more"]
+    said = m1.exec(["flota", "run", "shop_web", "sh", "-c", "test ! -e /app/upload && echo 1 >/app/left"]).stderr
+    assert "left at /app" in said
+    assert shop.files(".saved-") == {"left": "1"}
+
+    shop.write(**{"shop.db": "2"})
+    (tmp_path / "app/main").chmod(0o755)
+    shop.deploy()
+    assert shop.run("test -x /app/main; echo new >>/shop.db; cat /shop.db /app/seed") == "2 new 1 row"
+    assert shop.files(".replaced-") == {"shop.db": "1 row more"}
+    shop.deploy("V=1", "V=2")
+    assert shop.run("cat /shop.db /app/seed /app/upload") == "2 1 photo"
+    assert len(shop.volumes(".replaced-")) == 3
+
+    shop.deploy('user: "1000"', 'user: "1001"')
+    shop.run("echo row >>/app/upload; echo row >>/shop.db")
+    shop.text += "volumes: {app: {}}"
+    assert "which stay in volume shop_web.shopdb-" in shop.deploy(
+        '"./app:/app", "./shop.db:/shop.db"', '"app:/app", "./shop.db:/shop.db:ro"'
+    )
+    assert shop.run("cat /app/main /app/upload /shop.db") == "3 photo row 2"
+    kept = shop.volumes("shop_web.")
+    removal = m1.exec(["flota", "stack", "rm", "shop"])
+    assert [name for name in kept if name not in removal.stdout + removal.stderr] == []
+    m1.flota("stack", "rm", "--volumes", "shop")
+    assert not shop.volumes("shop")
+
+
+def test_the_writes_of_several_replicas_are_merged_until_one_is_left(make_lab, tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    shop = Project(m1, tmp_path)
+    shop.deploy("replicas: 1", "replicas: 2")
+    for slot in "12":
+        shop.run(f"echo {slot} >/app/up{slot}; echo {slot} >/app/log", f"shop_web.{slot}")
+    for version in "23":
+        shop.write(**{"app/main": version})
+        shop.deploy()
+    assert shop.run("test ! -e /app/up1; cat /app/main", "shop_web.1") == "3"
+    merged = shop.files(".saved-")
+    assert (merged.pop("up1"), merged.pop("up2"), sorted(merged.values())) == ("1", "2", ["1", "2"])
+    m1.flota("volume", "prune", "--all", "--force")
+    assert len(shop.volumes("shop_web.")) == 1
+
+    shop.deploy("replicas: 2", "replicas: 1")
+    shop.run("echo photo >/app/upload; echo row >>/app/seed; echo row >>/shop.db")
+    wait_until(shop.is_tied, "the record", 60, step=1)
+    shop.run("echo last >>/shop.db")
+    shop.write(**{"app/main": "4"})
+    shop.deploy()
+    assert (
+        shop.run("echo new >>/shop.db; cat /app/main /app/upload /app/seed /shop.db") == "4 photo 1 row 1 row last new"
+    )
+    assert shop.files(".shopdb-")["shop.db"] == "1 row last new"

@@ -1,0 +1,74 @@
+"""The shipped files from which a container's implicit volume is filled and updated. Blocks. Raises OSError.
+
+The container's bundle has them at images/NUMBER, with the owner that the container sees. The volume of a single file
+has that file under the name of the mount's target.
+"""
+
+import hashlib
+import json
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+
+from flota.base.files.complete_io import raise_if_disk_error
+from flota.base.files.path_checks import is_dir, is_file
+from flota.specs.volumes.image_volumes import target_of
+from flota.v1.types_pb2 import Mount
+from flota.worker.runtime.filesystem import mounts
+from flota.worker.volumes.refresh import LIST, SHIPPED_FILE, SHIPPED_FOLDER, read_listing
+
+_RECORD = "seed.json"
+
+
+class Seed(NamedTuple):
+    """A directory with shipped files. `version` takes the place of an image's id in the volume's list."""
+
+    content: str
+    version: str
+    uid: int
+    gid: int
+
+
+def seed_of(place: Path, whole: Path, mount: Mount, layers: Sequence[str], uid: int, gid: int) -> Seed:
+    """Mount the files of `mount` in a directory below `place`. `whole` has their image."""
+    content, kind = place / "folder", SHIPPED_FOLDER
+    mounts.bind_inside(whole, mount.image_subpath or ".", content)
+    if not is_dir(content):
+        file, content, kind = content, place / "file", SHIPPED_FILE
+        mounts.bind_inside(place, file.name, content / file_name(mount))
+        content.chmod(0o755)
+        os.chown(content, (status := file.stat()).st_uid, status.st_gid)
+    digest = hashlib.sha256(json.dumps([mount.image_subpath, *layers]).encode()).hexdigest()[:32]
+    return Seed(str(content), kind + digest, uid, gid)
+
+
+def file_name(mount: Mount) -> str:
+    return PurePosixPath(target_of(mount)).name
+
+
+def write_seed(place: Path, seed: Seed) -> None:
+    (place / _RECORD).write_text(json.dumps(seed))
+
+
+def read_seed(place: Path) -> Seed | None:
+    with suppress(FileNotFoundError):
+        return Seed(*json.loads((place / _RECORD).read_text()))
+    return None
+
+
+def single_file(data: Path, mount: Mount) -> str:
+    """Return the name of the file that the volume keeps for the mount's target; empty if it keeps a folder."""
+    name = file_name(mount)
+    return name if is_file(data / name) and read_listing(data).image_id.startswith(SHIPPED_FILE) else ""
+
+
+def give_volume(data: Path, uid: int, gid: int) -> None:
+    """Give a volume to a user other than root, unless that user has it. Its root comes last."""
+    if not uid or data.stat().st_uid == uid:
+        return
+    for _, folders, files, here in os.fwalk(data, onerror=raise_if_disk_error):
+        for name in {*folders, *files} - {LIST}:
+            os.chown(name, uid, gid, dir_fd=here, follow_symlinks=False)
+    os.chown(data, uid, gid)
