@@ -63,7 +63,7 @@ async def save_writes(task: Task, status: TaskStatus, files: Files) -> bool:
 
 async def until_saved(task: Task, status: TaskStatus, files: Files) -> None:
     """Repeat `save_writes` until the disk has room."""
-    while not await save_writes(task, status, files):
+    while not await save_writes(task, status, files):  # noqa: ASYNC110 - no event tells of free space
         await asyncio.sleep(_RETRY_INTERVAL)
 
 

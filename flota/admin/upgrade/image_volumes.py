@@ -1,4 +1,4 @@
-"""Names the services whose writes to a VOLUME or to shipped files begin to outlast their tasks, for `flota upgrade --check`."""
+"""Names the services whose writes to a VOLUME or to shipped files will tie them, for `flota upgrade --check`."""
 
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job

@@ -1,4 +1,4 @@
-"""Refuses an update, and limits a rollback, that would lose a single replica's writes to a VOLUME or to shipped files."""
+"""Refuses an update, and limits a rollback, that would lose a single replica's writes to a VOLUME or shipped files."""
 
 from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.updates.gate_status import is_new_version

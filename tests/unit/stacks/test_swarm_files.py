@@ -2,10 +2,12 @@
 
 import json
 import subprocess
+from contextlib import nullcontext
 
 import pytest
 
 from flota.checkout.ignored_data import data_patterns
+from flota.specs.findings import Finding, Severity
 from flota.specs.volumes.volume_labels import SUBFOLDERS
 from flota.stacks.additions import apply_additions
 from flota.stacks.compose.confidential import Confidential
@@ -16,6 +18,7 @@ from flota.stacks.translation.relative_mounts import translate_with_files
 from flota.stacks.translation.to_compose import service_tree
 from flota.templates import Template
 from flota.terminal.stacks.shipping import LocalFolder
+from flota.v1.following_pb2 import DeployedStorage
 from flota.v1.objects_pb2 import Service
 from tests.unit.stacks.helpers import project, stack, write
 
@@ -29,9 +32,9 @@ def applied(translated):
     return translated.services[0]
 
 
-def shipped(folder, mount):
-    loaded = project(web(f"volumes: [{mount}]"), folder=str(folder))
-    return translate_with_files(loaded, "s", str(folder), LocalFolder(str(folder)))
+def shipped(folder, mount, deploy="", storage=None):
+    loaded = project(web(f"volumes: [{mount}], deploy: {{{deploy}}}"), folder=str(folder))
+    return translate_with_files(loaded, "s", str(folder), LocalFolder(str(folder)), storage)
 
 
 def test_only_variables_that_docker_reads_differently_are_named(tmp_path):
@@ -128,13 +131,21 @@ def test_a_field_after_a_space_is_another_argument():
         ("./app/.env:/m", ""),
     ],
 )
-def test_ignored_data_in_a_writable_mount_gets_a_warning(tmp_path, mount, data):
+def test_ignored_data_in_a_writable_mount_matters_only_for_tasks_side_by_side(tmp_path, mount, data):
     names = ("shop.db", "app/index.js", "app/uploads/a.jpg", "app/node_modules/a.js", "app/.env", "app/a.log")
     names += ("media/.htaccess", "media/.gitkeep", "media/a.jpg")
     write(tmp_path, __gitignore="*.db\n*.jpg\n*.log\nnode_modules\n.env", **dict.fromkeys(names, "x"))
     subprocess.run("git init -q && git add .", shell=True, cwd=tmp_path, check=True)
-    translated = shipped(tmp_path, mount)
-    assert any(f"git ignores {data}" in warning for warning in translated.warnings) == bool(data)
+    assert not any("git ignores" in warning for warning in shipped(tmp_path, mount).warnings)
+    deployed = DeployedStorage(services={"s_web": {"mounts": [{"target": "/m", "image_writable": True}]}})
+    for translated in (
+        shipped(tmp_path, mount, "update_config: {order: start-first}"),
+        shipped(tmp_path, mount, "replicas: 2", deployed),
+    ):
+        found = [one.severity for one in map(Finding.of, translated.warnings) if f"git ignores {data}" in one]
+        assert found == [Severity.WARNING] * bool(data)
+    with pytest.raises(ComposeError, match=f"git ignores {data}.*each replica") if data else nullcontext():
+        shipped(tmp_path, mount, "replicas: 2")
 
 
 @pytest.mark.parametrize(

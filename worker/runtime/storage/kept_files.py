@@ -89,7 +89,7 @@ class KeptFiles:
     async def carry_over_shipped(self, task: Task, number: int, layers: Sequence[str]) -> str:
         """Make the implicit volume of a running container that has its own copy of an image mount, and return it.
 
-        It has the files of `layers`, and gets the container's writes from `save_writes`. Raises OSError, ContainerError.
+        It has the files of `layers`, and gets the writes from `save_writes`. Raises OSError, ContainerError.
         """
         assert self._mounter is not None
         mount, mounter, paths = task.spec.container.mounts[number], self._mounter(), self._directories.paths(task.id)

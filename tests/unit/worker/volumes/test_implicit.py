@@ -169,6 +169,34 @@ async def test_replaced_files_become_a_volume(tmp_path):
     assert SINGLE_FILES in kept.labels
 
 
+def test_a_new_version_brings_its_executable_bits_and_removes_its_folders(tmp_path):
+    first, second = {"run": "1", "gone/deep/file": "1", "used/file": "1"}, {"run": "1"}
+    update(data := write(tmp_path / "data", {}), first)
+    (write(tmp_path / f"image-{id(second)}", second) / "run").chmod(0o755)
+    update(write(data, {"used/upload": "photo"}), second)
+    assert (sorted(os.listdir(data)), read(data)) == ([LIST, "run", "used"], {"run": "1", "used/upload": "photo"})
+    assert os.access(data / "run", os.X_OK)
+
+
+def test_pythons_cache_of_shipped_code_is_no_write(tmp_path):
+    update(data := write(tmp_path / "data", {}), ONE)
+    assert not implicit.has_writes(write(data, {"code/__pycache__/app.pyc": "1"}))
+
+
+@pytest.mark.parametrize(("written", "aside"), [({}, {}), ({"db": "rows"}, {"db": "rows"})])
+def test_a_single_shipped_file_is_replaced_in_its_inode(tmp_path, written, aside):
+    def ship(version):
+        content = write(tmp_path / version, {"db": version})
+        with Closing(os.open(content, os.O_RDONLY)) as opened, chdir(data):
+            refresh.refresh(Mode.REPLACE, opened, refresh.SHIPPED_FILE + version, "", ())
+
+    data = write(tmp_path / "data", {})
+    ship("1")
+    with (write(data, written) / "db").open() as mounted:
+        ship("2")
+        assert (mounted.read(), read(data / ASIDE)) == ("2", aside)
+
+
 async def test_an_interrupted_carry_over_is_completed(tmp_path):
     volumes, data = Volumes(tmp_path / "volumes"), write(tmp_path / "tasks/t1/_data", {"rows": "1"})
     inode, rename = data.stat().st_ino, Path.rename

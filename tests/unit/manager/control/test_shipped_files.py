@@ -1,0 +1,105 @@
+"""Which services keep their writes to shipped files, and the changes that are refused for them."""
+
+import ast
+from contextlib import nullcontext
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+import flota.manager
+import flota.specs
+import flota.stacks
+import flota.worker
+from flota.admin.upgrade.image_volumes import warn_of_kept_writes
+from flota.manager.operations.admission.image_volumes import FilesAtRisk
+from flota.manager.operations.services import services
+from flota.manager.orchestrator.model.tasks import leave_image_volumes_out
+from flota.specs.volumes.shipped_files import keeps_shipped_files
+from flota.v1.objects_pb2 import Service, Task
+from tests.unit.manager.control.users import copy, spec
+
+SHIPPED = "type: TYPE_IMAGE source: 'files:1' target: '/app' image_writable: true"
+READ_ONLY = "type: TYPE_IMAGE source: 'files:1' target: '/app'"
+TWO, CACHE = "replicated { replicas: 2 }", "lost_after { duration { seconds: 15 } }"
+START_FIRST = "update { order: ORDER_START_FIRST }"
+CANARY = "routes { host: 'example.com' port: 80 } canary { steps { percent: 50 duration { seconds: 60 } } }"
+
+
+def text(mount=SHIPPED, rest=""):
+    return f"task {{ container {{ image: 'web:1' mounts {{ {mount} }} }} }} {rest}"
+
+
+@pytest.mark.parametrize(
+    "rest", ["", TWO, START_FIRST, CANARY, "autoscale { max_replicas: 2 }", "global {}", "replicated_job {}"]
+)
+def test_only_a_task_that_runs_alone_gets_a_volume(rest):
+    assert keeps_shipped_files(spec("web", text(rest=rest))) == (not rest)
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+@pytest.mark.parametrize(
+    ("wanted", "refusal"),
+    [
+        (text(SHIPPED.replace("files:1", "files:2")), ""),
+        (text(rest=START_FIRST), ""),
+        (text(rest=TWO), "shipped files at /app, which a second replica would lack"),
+        (text(SHIPPED.replace("files:1", "files:2"), CANARY), "a canary would lack"),
+        (text(rest=f"{TWO} {CACHE}"), ""),
+        (text(READ_ONLY, TWO), ""),
+        (text("type: TYPE_VOLUME source: 'new' target: '/app'"), ""),
+        (text("type: TYPE_BIND source: '/srv' target: '/app'"), "the mount of /srv would hide"),
+    ],
+)
+async def test_a_change_that_would_start_without_the_writes_is_refused(swarm, is_written, wanted, refusal):
+    await swarm.do("", services.create_service, spec("web", text()))
+    task = copy(swarm.store.tasks.get((await swarm.cluster.add_task("web", 1, "m1")).id))
+    task.spec.CopyFrom(swarm.cluster.service("web").spec.task)
+    task.status.container.kept_volumes["/app"] = "volume:web.app-0123456789ab"
+    task.status.container.held_volumes.extend(["/app"] * is_written)
+    await swarm.cluster.put(task)
+    with pytest.raises(FilesAtRisk, match=refusal) if refusal and is_written else nullcontext():
+        await swarm.do("", services.update_service, "web", spec("web", wanted))
+
+
+def test_a_command_keeps_its_own_copy_and_has_its_writes_saved():
+    task = Task(spec=spec("web", text()).task)
+    leave_image_volumes_out(task, ["/app"])
+    assert (task.spec, dict(task.left_out_volumes)) == (spec("web", text()).task, {0: ""})
+
+
+@pytest.mark.parametrize(
+    ("rest", "written", "is_named"),
+    [
+        ("", ["/app"], True),
+        ("", [], False),
+        (TWO, ["/app"], False),
+        (START_FIRST, ["/app"], False),
+        (CACHE, ["/app"], False),
+    ],
+)
+async def test_an_upgrade_names_the_single_replicas_that_have_written(capsys, rest, written, is_named):
+    service = Service(id="s", spec=spec("web", text(rest=rest)))
+    status = {"container": {"written_paths": written}}
+    task = Task(service_id="s", slot=1, desired_state="TASK_STATE_RUNNING", status=status)
+    control = Mock(
+        ListServices=AsyncMock(return_value=Mock(services=[service])),
+        ListTasks=AsyncMock(return_value=Mock(tasks=[task])),
+    )
+    await warn_of_kept_writes(Mock(control=control))
+    said = capsys.readouterr().err
+    assert ("web has written to its shipped files at /app" in said, "lost_after: 15s" in said) == (is_named, is_named)
+
+
+def test_no_finding_has_the_severity_of_data_loss():
+    """Such a change is refused instead. The severity remains for the findings of an earlier leader."""
+    tops = {Path(one.__file__).parent for one in (flota.manager, flota.specs, flota.stacks, flota.worker)}
+    texts = {file: file.read_text() for top in tops for file in top.rglob("*.py")}
+    users = {
+        file.name
+        for file, source in texts.items()
+        if "DATA_LOSS" in source
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Attribute) and node.attr.endswith("DATA_LOSS") and "grpc" not in ast.unparse(node)
+    }
+    assert users == {"findings.py"}
