@@ -70,7 +70,9 @@ def test_a_single_replica_keeps_its_writes(make_lab, tmp_path: Path) -> None:
     assert shop.run("test ! -e /app/old; cat /app/main /app/upload /app/seed /shop.db") == "3 photo 1 row 1 row"
     m1.flota("node", "update", "--availability", "drain", "--wait", "w1")
     assert shop.run("echo more >>/shop.db; cat /app/upload /shop.db") == "photo 1 row more"
+    m1.flota("service", "stop", "shop_web")
     assert m1.flota("run", "--volumes", "shop_web", "cat", "/app/upload", "/shop.db").split()[::3] == ["photo", "more"]
+    m1.flota("service", "start", "shop_web")
     said = m1.exec(["flota", "run", "shop_web", "sh", "-c", "test ! -e /app/upload && echo 1 >/app/left"]).stderr
     assert "left at /app" in said
     assert shop.files(".saved-") == {"left": "1"}

@@ -88,11 +88,9 @@ def test_a_data_folder_without_a_writer_causes_a_warning() -> None:
     assert "no service writes to it" not in stack_with("./.db:/a:ro, ./.db/b:/b").warnings[0]
 
 
-def test_only_writable_shipped_files_cause_a_warning() -> None:
+def test_the_shipped_files_of_a_single_replica_cause_no_warning() -> None:
     write("a")
-    reading, writing = stack_with("./a:/a:ro"), stack_with("./a:/a")
-    assert reading.warnings == []
-    assert "writes to /a do not reach the next task" in writing.warnings[0]
+    assert (stack_with("./a:/a:ro").warnings, stack_with("./a:/a").warnings) == ([], [])
 
 
 @pytest.mark.parametrize(

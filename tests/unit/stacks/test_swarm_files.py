@@ -144,6 +144,7 @@ def test_ignored_data_in_a_writable_mount_matters_only_for_tasks_side_by_side(tm
     ):
         found = [one.severity for one in map(Finding.of, translated.warnings) if f"git ignores {data}" in one]
         assert found == [Severity.WARNING] * bool(data)
+    assert any("do not reach the next task" in one for one in translated.warnings) == (":ro" not in mount)
     with pytest.raises(ComposeError, match=f"git ignores {data}.*each replica") if data else nullcontext():
         shipped(tmp_path, mount, "replicas: 2")
 
