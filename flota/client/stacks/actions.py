@@ -21,7 +21,7 @@ from flota.client.findings import findings_of
 from flota.client.images.image_pins import keep_mounts_pinned, pin_all, pin_held
 from flota.client.images.registry_auth import credentials_for
 from flota.client.routing import route_hosts
-from flota.client.stacks import sending
+from flota.client.stacks import data, sending
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
 from flota.client.stacks.inventory import inventory, judged, services_of, withheld_keys
@@ -145,8 +145,11 @@ async def remove(
         request = api.RemoveStackRequest(name=name, options=run_options, with_volumes=with_volumes)
         return (await session.control.RemoveStack(request)).run_id
 
+    may_leave_files = not with_volumes and any(map(data.may_leave_files, await services_of(session, name)))
     run_id = await submit(session, name, _run_options(Options(detach=detach)), reporter, call)
     await RunWatcher(session, run_id, reporter).run()
+    if may_leave_files:
+        await data.name_left_files(session, name, reporter)
     return reporter.not_removed
 
 

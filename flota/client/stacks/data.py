@@ -3,7 +3,12 @@
 import grpc
 
 from flota.client.session import failure_of
+from flota.specs.messages.command_lines import shell_words
+from flota.specs.volumes.implicit import service_of_implicit
+from flota.specs.volumes.kept_names import original_of, service_of_saved
 from flota.v1.control_pb2 import RemoveSecretRequest
+from flota.v1.objects_pb2 import Service
+from flota.v1.types_pb2 import Mount
 from flota.v1.volumes_pb2 import RemoveStackVolumesRequest, RemoveStackVolumesResponse
 lazy from flota.client.session import Session
 lazy from flota.client.stacks.reporting import Reporter
@@ -12,6 +17,25 @@ lazy from flota.client.stacks.reporting import Reporter
 async def planned(session: Session, stack: str) -> RemoveStackVolumesResponse:
     """Return what `remove` would remove and keep once the stack's services are gone. Raises gRPC errors."""
     return await session.volumes.RemoveStackVolumes(RemoveStackVolumesRequest(name=stack, dry_run=True))
+
+
+def may_leave_files(service: Service) -> bool:
+    """Whether nodes may have put files of the service's tasks aside."""
+    mounts = service.spec.task.container.mounts
+    return bool(service.implicit_volumes) or any(mount.type == Mount.TYPE_IMAGE for mount in mounts)
+
+
+async def name_left_files(session: Session, stack: str, reporter: Reporter) -> None:
+    """Name the volumes with such files. Tasks save theirs while they end, so the removal's findings lack them."""
+    try:
+        volumes = (await planned(session, stack)).volumes
+    except grpc.aio.AioRpcError as error:
+        reporter.warn(f"could not check which volumes stay: {error.details()}")
+        return
+    for one in volumes:
+        if service_of_saved(one.name) or service_of_implicit(original_of(one.name)):
+            removal = f"flota volume rm --node {shell_words(one.node, one.name)}"
+            reporter.warn(f"files that tasks have written stay in volume {one.name}; to delete them: {removal}")
 
 
 async def remove(session: Session, stack: str, reporter: Reporter) -> list[str]:

@@ -93,7 +93,7 @@ def test_a_single_replica_keeps_its_writes(make_lab, tmp_path: Path) -> None:
         '"./app:/app", "./shop.db:/shop.db"', '"app:/app", "./shop.db:/shop.db:ro"'
     )
     assert shop.run("cat /app/main /app/upload /shop.db") == "3 photo row 2"
-    kept = shop.volumes("shop_web.")
+    kept = shop.volumes(".saved-") + shop.volumes(".replaced-")
     removal = m1.exec(["flota", "stack", "rm", "shop"])
     assert [name for name in kept if name not in removal.stdout + removal.stderr] == []
     m1.flota("stack", "rm", "--volumes", "shop")
