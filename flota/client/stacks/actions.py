@@ -24,7 +24,7 @@ from flota.client.routing import route_hosts
 from flota.client.stacks import data, sending
 from flota.client.stacks.docker_volumes import check_not_handed_back, left_in_docker
 from flota.client.stacks.git_sync import deploy_warning, followed
-from flota.client.stacks.inventory import inventory, judged, services_of, withheld_keys
+from flota.client.stacks.inventory import inventory, judged, services_of, tasks_of, withheld_keys
 from flota.client.stacks.progress import RunWatcher
 from flota.client.stacks.queueing import Call, submit
 from flota.client.stacks.reporting import Options, Reporter, SessionReporter
@@ -145,11 +145,13 @@ async def remove(
         request = api.RemoveStackRequest(name=name, options=run_options, with_volumes=with_volumes)
         return (await session.control.RemoveStack(request)).run_id
 
-    may_leave_files = not with_volumes and any(map(data.may_leave_files, await services_of(session, name)))
+    services = [] if with_volumes else await services_of(session, name)
+    writers = [one.id for one in services if data.may_leave_files(one)]
+    tasks = await tasks_of(session, writers)
     run_id = await submit(session, name, _run_options(Options(detach=detach)), reporter, call)
     await RunWatcher(session, run_id, reporter).run()
-    if may_leave_files:
-        await data.name_left_files(session, name, reporter)
+    if writers:
+        await data.name_left_files(session, name, tasks, reporter)
     return reporter.not_removed
 
 

@@ -1,13 +1,17 @@
 """Removes the volumes and generated secrets that a removed stack has left. The leader decides which they are."""
 
+from collections.abc import Iterable
+
 import grpc
 
 from flota.client.session import failure_of
 from flota.specs.messages.command_lines import shell_words
+from flota.specs.task_states import is_wanted
 from flota.specs.volumes.implicit import service_of_implicit
+from flota.specs.volumes.kept_files import NAMED
 from flota.specs.volumes.kept_names import original_of, service_of_saved
 from flota.v1.control_pb2 import RemoveSecretRequest
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import Mount
 from flota.v1.volumes_pb2 import RemoveStackVolumesRequest, RemoveStackVolumesResponse
 lazy from flota.client.session import Session
@@ -25,15 +29,20 @@ def may_leave_files(service: Service) -> bool:
     return bool(service.implicit_volumes) or any(mount.type == Mount.TYPE_IMAGE for mount in mounts)
 
 
-async def name_left_files(session: Session, stack: str, reporter: Reporter) -> None:
-    """Name the volumes with such files. Tasks save theirs while they end, so the removal's findings lack them."""
+async def name_left_files(session: Session, stack: str, tasks: Iterable[Task], reporter: Reporter) -> None:
+    """Name the volumes with such files, which the removal's findings lack. `tasks` are from before the removal.
+
+    The implicit volumes that those use have a finding, or are unwritten and about to be deleted.
+    """
+    used = {one for task in tasks if is_wanted(task) for one in task.status.container.kept_volumes.values()}
     try:
         volumes = (await planned(session, stack)).volumes
     except grpc.aio.AioRpcError as error:
         reporter.warn(f"could not check which volumes stay: {error.details()}")
         return
     for one in volumes:
-        if service_of_saved(one.name) or service_of_implicit(original_of(one.name)):
+        is_former = service_of_implicit(original_of(one.name) or one.name) and NAMED + one.name not in used
+        if is_former or service_of_saved(one.name):
             removal = f"flota volume rm --node {shell_words(one.node, one.name)}"
             reporter.warn(f"files that tasks have written stay in volume {one.name}; to delete them: {removal}")
 

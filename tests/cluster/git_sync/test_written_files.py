@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.lab.busybox import write_archive
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.slow]
@@ -93,7 +94,7 @@ def test_a_single_replica_keeps_its_writes(make_lab, tmp_path: Path) -> None:
         '"./app:/app", "./shop.db:/shop.db"', '"app:/app", "./shop.db:/shop.db:ro"'
     )
     assert shop.run("cat /app/main /app/upload /shop.db") == "3 photo row 2"
-    kept = shop.volumes(".saved-") + shop.volumes(".replaced-")
+    kept = shop.volumes("shop_web.")
     removal = m1.exec(["flota", "stack", "rm", "shop"])
     assert [name for name in kept if name not in removal.stdout + removal.stderr] == []
     m1.flota("stack", "rm", "--volumes", "shop")
@@ -125,3 +126,30 @@ def test_the_writes_of_several_replicas_are_merged_until_one_is_left(make_lab, t
         shop.run("echo new >>/shop.db; cat /app/main /app/upload /app/seed /shop.db") == "4 photo 1 row 1 row last new"
     )
     assert shop.files(".shopdb-")["shop.db"] == "1 row last new"
+
+
+@pytest.mark.needs("root")
+def test_the_writes_stay_in_a_user_namespace(make_lab, tmp_path: Path) -> None:
+    (ids := tmp_path / "ids").write_text("containers:1000000:65536\n")
+    places = f"mount --bind {ids} /etc/subuid && mount --bind {ids} /etc/subgid"
+    daemon = f"{places} && exec flota daemon --state-dir=/run/state --userns-remap=containers"
+    m1 = make_lab(managers=1, workers=0, command=["/bin/sh", "-c", daemon]).nodes["m1"]
+    wait_until(lambda: m1.exec(["flota", "info"], check=False).returncode == 0, "a daemon")
+    m1.flota("swarm", "init")
+    write_archive(tmp_path / "busybox.tar")
+    m1.flota("image", "load", "-i", str(tmp_path / "busybox.tar"))
+    shop = Project(m1, tmp_path)
+    shop.deploy("replicas: 1", "replicas: 2")
+    shop.deploy("replicas: 2", "replicas: 1")
+    for version in "23":
+        shop.run("echo photo >>/app/upload; echo row >>/shop.db")
+        wait_until(shop.is_tied, "the record", 60, step=1)
+        shop.write(**{"app/main": version})
+        shop.deploy()
+    assert shop.run("cat /app/main /app/upload /shop.db") == "3 photo photo 1 row row"
+    assert shop.run("stat -c %u /app /app/main /app/seed /app/upload /shop.db") == " ".join(["1000"] * 5)
+    shop.deploy('"./app:/app"', '"./app:/app", "./app:/new", "./shop.db:/new.db"')
+    assert shop.run("touch /new/a /new.db; stat -c %u /new /new/main /new.db") == "1000 1000 1000"
+    removal = m1.exec(["flota", "stack", "rm", "shop"])
+    said = removal.stdout + removal.stderr
+    assert [part in said for part in ("shop_web.app-", "shop_web.shopdb-", "shop_web.new")] == [True, True, False]
