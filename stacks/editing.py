@@ -54,7 +54,9 @@ def read_edited(name: str, text: str, deployed: Deployed, given: Mapping[str, st
     former, files = deployed.source, [Source(FILE, text, _Completer(name, text, deployed, given).complete)]
     with without_files(_NO_FILES):
         project = load(files, former.folder or "/", given, name=name, profiles=former.profiles)
-        if unset := unset_except(project.unset, variables_in(former.text)):
+        # Nothing is built here.
+        reached = {name: place for name, place in project.unset.items() if name not in project.unset_in_builds}
+        if unset := unset_except(reached, variables_in(former.text)):
             why = "; ".join(f"the variable {variable} has no value here" for variable in unset)
             remedy = f"{_WRITE_IT} ($$ is a dollar), or ${{NAME:-}} for an empty one"
             raise ComposeError(f"{why}: {remedy}", FILE, project.unset[unset[0]].line)
@@ -223,7 +225,8 @@ class _Completer:
                 self._keep_content(section, key, entry, location)
         for section in (key for key in tree if not key.startswith("x-")):
             for text, location in _texts(tree[section], SourceLocation(tree.place, ()).of(tree, section)):
-                if why := self._lack(text):
+                is_unbuilt = section == "services" and location.path[2:3] == ("build",)
+                if not is_unbuilt and (why := self._lack(text)):
                     location.fail(f"{why}: {'write the value' if HIDDEN in text else _WRITE_IT}")
 
     def _lack(self, value: object) -> str:

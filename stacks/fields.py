@@ -70,7 +70,7 @@ def _form(setting: Setting) -> _Form:
     if setting.allowed:
         return _number(*setting.allowed)
     if setting.key == "shm_size":
-        return _Form("amount", simple_values.or_ignored(simple_values.size))
+        return _Form("amount", simple_values.or_left_out(simple_values.size))
     if form := _FORMS.get(setting.syntax or setting.value):
         return form
     if setting.repeated:

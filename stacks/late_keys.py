@@ -32,10 +32,15 @@ THROTTLES: Mapping[str, Throttle.Kind.ValueType] = {
     "device_write_iops": Throttle.KIND_WRITE_OPERATIONS,
 }
 
+# Invalid values of these keys are left out (compose/invalid_values.py).
+_WITH_INVALID_VALUES = frozenset({
+    "build", "devices", "dns", "extra_hosts", "networks.ipv4_address", "ports", "restart", "shm_size", "stop_signal",
+    "tmpfs",
+})  # fmt: skip
 # `docker stack deploy` accepts these keys and ignores them. It refuses the others.
 _OF_SWARM = frozenset({
     "cgroup_parent", "cgroupns_mode", "domainname", "entrypoint", "external_links", "mac_address", "network_mode",
-    "devices", "networks.ipv6_address", "security_opt", DEVICE, MOUNT_OPTIONS,
+    "devices", "networks.ipv6_address", "security_opt", DEVICE, MOUNT_OPTIONS, *_WITH_INVALID_VALUES,
 })  # fmt: skip
 # What follows a key in a file, for keys of which only some values were ignored.
 _VALUES = {
@@ -44,6 +49,8 @@ _VALUES = {
     RESTART: r"\W?(?:true|\$)",
 }
 _KEY_OF_WARNING = re.compile(r"(?:^|: )([a-z0-9_.]+)(?:: |$)")
+# The warning of an invalid value: "services.web.dns[0]: … is ignored", or "tmpfs (web, /a): … is ignored".
+_KEY_OF_INVALID = re.compile(r"(?:^|: )services\.[\w-]+\.([a-z_]+)|^(tmpfs) ")
 
 
 def _drop_cgroup(spec: ServiceSpec) -> None:
@@ -161,7 +168,11 @@ class EarlierRevision:
         self._subjects.update(spec.annotations.name for spec in revision.networks)
         self._tells_nothing = not source and not revision.lists_warnings and not revision.warnings
         self._users: dict[str, set[str]] = {}
+        # The keys that had an invalid value. Its warning may name the service that another one extends.
+        self._invalid: set[str] = set()
         for warning in revision.warnings:
+            if " is ignored" in warning and (found := _KEY_OF_INVALID.search(warning)):
+                self._invalid.add(found[1] or found[2])
             subject, _, users = warning.rpartition(") is ignored")[0].rpartition(" (")
             if (found := _KEY_OF_WARNING.search(subject)) is None:
                 continue
@@ -173,6 +184,8 @@ class EarlierRevision:
 
     def had(self, subject: str, key: str) -> bool:
         """Whether the service or network may have had the key."""
+        if key in _WITH_INVALID_VALUES and key.partition(".")[0] in self._invalid:
+            return subject in self._subjects
         if key not in self._users:
             # A revision keeps only some warnings, and a deploy that has changed nothing renews only its source.
             written = rf"""\b{re.escape(key.rpartition(".")[2])}["']?:\s*{_VALUES.get(key, "")}"""

@@ -8,6 +8,7 @@ so the displayed plan is exactly what changes.py executes.
 import copy
 import hashlib
 import json
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
@@ -374,25 +375,45 @@ class _ServicePlanner:
         """Return the steps by name. In `specs`, each service follows its dependencies."""
         by_name = sorted(specs, key=lambda spec: spec.annotations.name)
         steps = {spec.annotations.name: self._step(spec) for spec in by_name}
-        for spec in specs:
-            step, dependencies = steps[name := spec.annotations.name], self._stack.restarts_with.get(name, ())
-            updated = [other for other in dependencies if other in steps and steps[other].restarts]
-            if updated and step.action in ("same", "change") and not step.restarts and not asks_for_runs(spec):
-                step = self._step(spec, restarts=True)
-                note = f"it restarts with {', '.join(updated)}"
-                steps[name] = replace(step, note="; ".join(filter(None, (step.note, note))))
+        self._restart_dependents(specs, steps)
         return list(steps.values())
 
-    def _step(self, spec: ServiceSpec, *, restarts: bool = False) -> Step:
+    def _restart_dependents(self, specs: Sequence[ServiceSpec], steps: dict[str, Step]) -> None:
+        """Apply `depends_on.restart` to `steps`.
+
+        A deploy that replaces a dependency's tasks sets its clock ahead of those of its dependents. A service that is
+        behind a dependency restarts, and catches up. The next deploy thus makes up the restarts of one that stopped.
+        """
+        restarts_with = self._stack.restarts_with
+        clocks = defaultdict(int, {name: _clock_of(service.spec) for name, service in self._state.services.items()})
+        dependents: dict[str, list[str]] = defaultdict(list)
+        for name, dependencies in restarts_with.items():
+            for dependency in dependencies:
+                dependents[dependency].append(name)
+        for spec in specs:
+            step = steps[name := spec.annotations.name]
+            # A dependency that closes a cycle is not among those of the spec.
+            awaited = [one.service for one in spec.depends_on if one.service in restarts_with.get(name, ())]
+            ahead = [other for other in awaited if clocks[other] > clocks[name]]
+            if step.action == "refuse" or asks_for_runs(spec) or not (ahead or (step.restarts and dependents[name])):
+                continue
+            clock = max((clocks[other] for other in ahead), default=0)
+            if dependents[name] and name in self._state.services:
+                clock = max(clock, *(clocks[other] + 1 for other in (name, *dependents[name])))
+            clocks[name], steps[name] = clock, self._step(spec, clock)
+            if steps[name].restarts and not step.restarts:
+                note = f"it restarts with {', '.join(ahead)}"
+                steps[name] = replace(steps[name], note="; ".join(filter(None, (steps[name].note, note))))
+
+    def _step(self, spec: ServiceSpec, clock: int = 0) -> Step:
         name = spec.annotations.name
         existing = self._state.services.get(name)
         is_one_shot = name in self._one_shots
         is_job = is_one_shot if existing is None else has_job_mode(existing.spec)
         declared = self._declared(spec, existing, is_job)
-        if restarts:
-            labels = declared.task.container.labels
-            count = labels.get(RESTARTS, "")
-            labels[RESTARTS] = str(int(count) + 1 if count.isdecimal() and len(count) < 10 else 1)
+        if clock:
+            declared = copy.deepcopy(declared)
+            declared.task.container.labels[RESTARTS] = str(clock)
         if self._since is None:
             step = self._write(declared, declared, None)
             spec = declared
@@ -471,6 +492,11 @@ class _ServicePlanner:
     def _trusted(self, live: ServiceSpec) -> ServiceSpec:
         """Return `live` without backup commands through which an operator could use the service's new host access."""
         return unnamed.without_commands(live) if live.annotations.name in self._state.untrusted_commands else live
+
+
+def _clock_of(spec: ServiceSpec) -> int:
+    text = spec.task.container.labels.get(RESTARTS, "")
+    return int(text) if text.isdecimal() and len(text) < 10 else 0
 
 
 def _unwritten(job: Step) -> Step:

@@ -23,6 +23,7 @@ from flota.stacks.compose.dotenv import layered, read_variables
 from flota.stacks.compose.files import is_to_be_read, may_read_files, read_text
 from flota.stacks.compose.finalization import Additions, finish, name_built_images
 from flota.stacks.compose.interpolation import CutValue, Variables, interpolate, unset_warning
+from flota.stacks.compose.invalid_values import collecting_invalid
 from flota.stacks.compose.limits import CHARACTERS, DOCUMENTS, count_copy, limited, spend
 from flota.stacks.compose.merging import merge
 from flota.stacks.compose.reading import read_document
@@ -261,9 +262,9 @@ class _Loader:
         for missing, place in (use for gap in gaps for use in gap.unset.items()):
             self.unset.setdefault(missing, place)
         validate(tree)
-        with keeping_variables(not self._with_variables):
+        with keeping_variables(not self._with_variables), collecting_invalid() as invalid:
             make_canonical(tree, folder)
-        self.loose_gaps += note_gaps(tree, gaps)
+        self.loose_gaps += note_gaps(tree, [*gaps, *invalid])
         if isinstance(source.text, Confidential):
             for service in tree.get("services", {}).values():
                 for owner in (service, *(hook for kind in HOOKS for hook in service.get(kind, ()))):

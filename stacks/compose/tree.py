@@ -22,7 +22,7 @@ class Place:
 
 
 class Gap(NamedTuple):
-    """A value with unset variables (unset_variables.py)."""
+    """A value with unset variables (unset_variables.py), or an invalid one that is left out (invalid_values.py)."""
 
     path: tuple[str | int, ...]
     place: Place
@@ -30,6 +30,8 @@ class Gap(NamedTuple):
     text: str
     # As in `Variables.unset`.
     unset: Mapping[str, Place]
+    # Why the value is invalid.
+    fault: str = ""
 
 
 class Map(dict[str, Any]):
@@ -44,7 +46,7 @@ class Map(dict[str, Any]):
         # Keys marked !reset (which removes the earlier file's value) and !override (which replaces instead of merging).
         self.resets: set[str] = set()
         self.overrides: set[str] = set()
-        # Of a service, network, volume, secret or config: its values with unset variables.
+        # Of a service, network, volume, secret or config: its incomplete and invalid values.
         self.gaps: list[Gap] | None = None
 
     def put(self, key: str, value: Any, place: Place | None = None) -> None:

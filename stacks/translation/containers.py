@@ -13,9 +13,9 @@ from flota.specs.syntax.mounts import parse_short_tmpfs
 from flota.specs.syntax.security_options import security_options
 from flota.stacks.compose.canonical.entries import is_described_device
 from flota.stacks.compose.canonical.mounts import mount_of
+from flota.stacks.compose.invalid_values import leave_out
 from flota.stacks.compose.limits import count_templates
 from flota.stacks.compose.tree import Map, SourceLocation
-from flota.stacks.compose.value_warnings import note
 from flota.stacks.translation.names import NAMESPACE, labels, object_name
 from flota.v1.specs_pb2 import ContainerSpec, Hook
 from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount, Platform, Ulimit
@@ -46,7 +46,7 @@ class Containers:
         security_options(service.get("security_opt", ())).apply(container)
         _set_ulimits(container, service.get("ulimits", {}))
         container.devices.extend(map(parse_device, filterfalse(is_described_device, service.get("devices", ()))))
-        self._set_mounts(container, name, service)
+        self._set_mounts(container, name, service, location)
         _drop_hidden_tmpfs(container, service, location)
         self._set_files(container, service)
         for kind in HOOKS:
@@ -61,7 +61,7 @@ class Containers:
             value = escaped(value)
         return f"{key}={value}"
 
-    def _set_mounts(self, container: ContainerSpec, name: str, service: Map) -> None:
+    def _set_mounts(self, container: ContainerSpec, name: str, service: Map, location: SourceLocation) -> None:
         for entry in service.get("volumes", []):
             mount = mount_of(entry)
             if mount.type == Mount.TYPE_VOLUME and mount.source in self._tree.get("volumes", {}):
@@ -76,11 +76,9 @@ class Containers:
                 )
             container.mounts.append(mount)
         for text in service.get("tmpfs", ()):
-            mount, ignored = parse_short_tmpfs(text)
-            if ignored:
-                self._warnings.append(
-                    f"tmpfs ({name}, {mount.target}): {', '.join(ignored)} is ignored: a tmpfs has no such option"
-                )
+            mount, unknown = parse_short_tmpfs(text)
+            for option in unknown:
+                leave_out(location.of(service, "tmpfs"), option, f"a tmpfs has no option {option}")
             container.mounts.append(mount)
 
     def _set_volume(self, mount: Mount) -> None:
@@ -147,8 +145,9 @@ def _drop_hidden_tmpfs(container: ContainerSpec, service: Map, location: SourceL
     targets = [posixpath.normpath(mount.target) for mount in container.mounts]
     for index in reversed(range(len(service.get("volumes", ())), len(targets))):
         if targets[index] in targets[:index]:
-            del container.mounts[index]
-            note(location.of(service, "tmpfs"), f"{targets[index]} is ignored: another mount has the same target")
+            hidden = container.mounts.pop(index)
+            if hidden not in container.mounts:
+                leave_out(location.of(service, "tmpfs"), hidden.target, f"another mount has the target {hidden.target}")
 
 
 def _set_ulimits(container: ContainerSpec, ulimits: Mapping[str, Any]) -> None:

@@ -6,7 +6,7 @@ docs/reference/compose.md has the decisions for users.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from flota.specs.containers.container_settings import nano_cpus_of
@@ -24,7 +24,7 @@ from flota.specs.volumes.host_paths import bound_device
 from flota.stacks import late_keys
 from flota.stacks.compose.canonical.entries import is_described_device
 from flota.stacks.compose.canonical.mounts import ResolvedDevice, TargetWithUnknownOption
-from flota.stacks.compose.tree import Map, Place, text_of
+from flota.stacks.compose.tree import Gap, Map, Place, text_of
 from flota.stacks.errors import one_line
 from flota.stacks.late_keys import THROTTLES
 from flota.stacks.model import Stack
@@ -81,10 +81,16 @@ class _Use(NamedTuple):
     key: str
     value: object
     reason: str = ""
+    verdict: str = "is not supported"
 
 
-def decide_keys(stack: Stack, tree: Map, specs: Mapping[str, ServiceSpec]) -> None:
-    """Apply the keys to `specs`, and list the applied and the refused ones in `stack`, whose networks are complete."""
+def decide_keys(
+    stack: Stack, tree: Map, specs: Mapping[str, ServiceSpec], invalid: Mapping[str, Sequence[Gap]]
+) -> None:
+    """Apply the keys to `specs`, and list the applied and the refused ones in `stack`, whose networks are complete.
+
+    `invalid` has the values that the translation has left out, by the key of their service.
+    """
     # The text of a finding, before and after its users → each user and its line.
     users: dict[tuple[str, str], dict[str, Place]] = {}
 
@@ -92,15 +98,19 @@ def decide_keys(stack: Stack, tree: Map, specs: Mapping[str, ServiceSpec]) -> No
         if not use.reason:
             stack.applied_keys.add(late_keys.entry(late_keys.WITHHELD, name, use.key, use.value))
             return
-        text = Finding(f"{use.key} ({shown}) is not supported: {use.reason}", file=place.file, line=place.line)
+        text = Finding(f"{use.key} ({shown}) {use.verdict}: {use.reason}", file=place.file, line=place.line)
         stack.unapplied[late_keys.entry(late_keys.UNSUPPORTED, name, use.key, use.value)] = one_line(text)
-        users.setdefault((use.key, f"is not supported: {use.reason}"), {}).setdefault(shown, place)
+        users.setdefault((use.key, f"{use.verdict}: {use.reason}"), {}).setdefault(shown, place)
 
     services = tree["services"]
     for key, service in services.items():
         spec = specs[name := scoped(stack.name, key)]
         for use in (*_applied(spec, service), *_refused(service), *_devices(spec, service, tree)):
             record(use, name, key, place_of(services, key, use.key))
+        for gap in (*(service.gaps or ()), *invalid[key]):
+            # A service still has the key `build` only if it is not built.
+            if gap.fault and not ((path := str(gap.path[-1])) == "build" and path in service):
+                record(_Use(path, gap.text, gap.fault, "has an invalid value"), name, key, gap.place)
         dependencies = service.get("depends_on", {}).items()
         if restarting := sorted(scoped(stack.name, other) for other, one in dependencies if one.get("restart")):
             stack.restarts_with[name] = restarting

@@ -9,7 +9,7 @@ from flota.stacks.compose.tree import SourceLocation
 from flota.stacks.compose.value_warnings import note
 
 NAMESPACE = STACK
-# Counts the restarts that `depends_on.restart` has caused. It is a label of the containers, so a change replaces them.
+# The logical clock of `depends_on.restart` (stacks/plan.py). It is a label of containers, so a change replaces them.
 RESTARTS = "flota.stack.restarts"
 IMAGE = "com.docker.stack.image"
 # A service's label: the names of other stacks' services that it did not get as aliases, joined by commas.

@@ -13,7 +13,7 @@ from flota.specs.networks.network_options import NONE
 from flota.specs.networks.network_policy import parse_entry
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
-from flota.specs.services.ineffective import clean_service
+from flota.specs.services.ineffective import drop_ineffective
 from flota.specs.services.schedules import asks_for_runs
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.service_tasks import has_job_mode
@@ -21,9 +21,10 @@ from flota.specs.settings.service import SERVICE_SETTINGS
 from flota.specs.syntax.log_options import normalize_sizes
 from flota.specs.syntax.traefik import is_traefik, left_to, reads_labels, routes_of_labels, web_port
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
+from flota.stacks.compose.invalid_values import collecting_invalid, leave_out
 from flota.stacks.compose.limits import limited
 from flota.stacks.compose.loading import Project, explained
-from flota.stacks.compose.tree import Map, SourceLocation
+from flota.stacks.compose.tree import Gap, Map, SourceLocation
 from flota.stacks.compose.value_warnings import collecting, note
 from flota.stacks.errors import ComposeError
 from flota.stacks.extension import LABELS, set_extension
@@ -34,7 +35,7 @@ from flota.stacks.translation.additions import collect_additions
 from flota.stacks.translation.builds import ambiguous_images, take_builds
 from flota.stacks.translation.containers import Containers, platform_of, set_health_test
 from flota.stacks.translation.keys import decide_keys
-from flota.stacks.translation.locations import located, locations
+from flota.stacks.translation.locations import located, locations, place_of
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
 from flota.stacks.translation.objects import config_spec, network_spec, secret_spec
 from flota.stacks.translation.ordering import CONDITIONS, Cycle, in_order
@@ -79,9 +80,11 @@ def _translate(project: Project, name: str) -> Stack:
     services = tree["services"]
     location = top.of(tree, "services")
     specs: dict[str, ServiceSpec] = {}
+    invalid: dict[str, list[Gap]] = {}
     constraint_keys = {f"service.{key}".lower(): f"service.{scoped(name, key)}" for key in services}
     for key, service in services.items():
-        spec = _service(name, key, service, location.of(services, key), tree, containers)
+        with collecting_invalid() as invalid[key]:
+            spec = _service(name, key, service, location.of(services, key), tree, containers)
         specs[spec.annotations.name] = spec
         _scope_constraints(spec, constraint_keys)
         _scope_senders(spec, name, service, services)
@@ -101,7 +104,7 @@ def _translate(project: Project, name: str) -> Stack:
             # In a deploy, the leader warns of this.
             stack.warnings.append(Finding(why, Severity.HINT, service=key))
     _add_objects(stack, project, top)
-    decide_keys(stack, tree, specs)
+    decide_keys(stack, tree, specs, invalid)
     add_protections(stack, project)
     collect_additions(stack, services, location)
     return stack
@@ -134,8 +137,12 @@ def _service(
     if shared_mode.is_shared(mode):
         spec.annotations.labels[shared_mode.LABEL] = mode
     _set_dependencies(spec, name, service)
-    for finding in clean_service(spec):
-        note(location.of(service, finding.key), finding)
+    for dropped in drop_ineffective(spec):
+        here = SourceLocation(place_of(tree["services"], key, dropped.key), (*location.path, dropped.key))
+        if dropped.is_overridden:
+            note(here, dropped.warning)
+        else:
+            leave_out(here, dropped.what, f"{dropped.what}: {dropped.reason}")
     return spec
 
 

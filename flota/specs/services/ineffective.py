@@ -8,6 +8,7 @@ import posixpath
 import stat
 from collections.abc import Callable, Iterator, Mapping, MutableSequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from flota.specs.errors import did_you_mean
 from flota.specs.findings import Finding
@@ -32,43 +33,61 @@ def _overridden[T](items: MutableSequence[T], key: Callable[[T], str]) -> list[T
     return [items.pop(index) for index in reversed(range(len(items))) if last[key(items[index])] != index]
 
 
-def _ignored(key: str, what: str, reason: Wording) -> Finding:
-    return Finding(f"{what} is ignored, because " + reason, key=key)
+class Dropped(NamedTuple):
+    """A value that has been removed from a spec."""
+
+    # Its key in a Compose file.
+    key: str
+    what: str
+    reason: Wording
+    # Whether a later value takes its place, as in Docker. Otherwise the value is invalid.
+    is_overridden: bool = False
+
+    @property
+    def warning(self) -> Finding:
+        return Finding(f"{self.what} is ignored, because " + self.reason, key=self.key)
 
 
 def clean_service(spec: ServiceSpec) -> list[Finding]:
     """Change the spec in place. Return a warning, with its Compose key, for each value that is dropped."""
-    findings = list(_clean_container(spec.task.container))
+    return [dropped.warning for dropped in drop_ineffective(spec)]
+
+
+def drop_ineffective(spec: ServiceSpec) -> list[Dropped]:
+    """Like `clean_service`, but return the values."""
+    dropped = list(_clean_container(spec.task.container))
     for labels in (spec.annotations.labels, spec.task.container.labels):
         if labels.get("") == "":
             del labels[""]
     for port in _removed(spec.endpoint.ports, lambda port: not port.target_port):
-        findings.append(_ignored("ports", f"port {port.published_port}", "it has no target"))
+        dropped.append(Dropped("ports", f"port {port.published_port}", "it has no target"))
     has_one_task = spec.HasField("replicated") and max_replicas(spec) <= 1
     for attachment in spec.task.networks:
         _removed(attachment.aliases, lambda alias: not alias)
         for address in _removed(attachment.addresses, lambda _: not has_one_task):
-            findings.append(_ignored("networks", address, "only a service with a single replica has a fixed address"))
-    return findings
+            reason = "only a service with a single replica has a fixed address"
+            dropped.append(Dropped("networks.ipv4_address", address, reason))
+    return dropped
 
 
-def _clean_container(container: ContainerSpec) -> Iterator[Finding]:
+def _clean_container(container: ContainerSpec) -> Iterator[Dropped]:
     for server in _removed(container.dns.nameservers, lambda server: not is_address(server)):
         if not container.dns.ByteSize():
             container.ClearField("dns")
-        yield _ignored("dns", f"DNS server {server!r}", "it is no IP address")
+        yield Dropped("dns", f"DNS server {server!r}", "it is no IP address")
     for line in _removed(container.hosts, lambda line: len(line.split()) < 2):
-        yield _ignored("extra_hosts", f"host {line.strip()!r}", "it needs both an address and a name")
+        yield Dropped("extra_hosts", f"host {line.strip()!r}", "it needs both an address and a name")
     if container.stop_signal.isdecimal() and float(container.stop_signal) > MAX_SIGNAL:
-        yield _ignored("stop_signal", f"stop signal {container.stop_signal}", f"the last signal is {MAX_SIGNAL}")
+        yield Dropped("stop_signal", f"stop signal {container.stop_signal}", f"the last signal is {MAX_SIGNAL}")
         container.stop_signal = ""
     for ulimit in container.ulimits:
         # Docker casts limits to unsigned numbers, so every negative one is beyond reach.
         ulimit.name, ulimit.soft, ulimit.hard = ulimit.name.lower(), max(ulimit.soft, -1), max(ulimit.hard, -1)
     for ulimit in _overridden(container.ulimits, lambda ulimit: ulimit.name):
-        yield _ignored("ulimits", f"ulimit {ulimit.name}={ulimit.soft}:{ulimit.hard}", "a later one has the same name")
+        what = f"ulimit {ulimit.name}={ulimit.soft}:{ulimit.hard}"
+        yield Dropped("ulimits", what, "a later one has the same name", is_overridden=True)
     for device in _overridden(container.devices, lambda device: device.target or device.source):
-        yield _ignored("devices", f"device {device.source}", "a later one has the same target")
+        yield Dropped("devices", f"device {device.source}", "a later one has the same target", is_overridden=True)
     for secret in container.secrets:
         _clean_file(secret.file, SECRETS_DIRECTORY)
     for config in container.configs:
@@ -102,9 +121,8 @@ def clean_overlay(spec: NetworkSpec) -> list[Finding]:
         elif option == ENCRYPTED_OPTION and value.lower() not in (*TRUE, *FALSE):
             options[option] = ""
     for config in _removed(spec.ipam, lambda config: ":" in config.subnet and not spec.ipv6_enabled):
-        findings.append(
-            _ignored("ipam", config.subnet, "IPv6 is not enabled (enable_ipv6: true" + setting(", or --ipv6") + ")")
-        )
+        reason = "IPv6 is not enabled (enable_ipv6: true" + setting(", or --ipv6") + ")"
+        findings.append(Dropped("ipam", config.subnet, reason).warning)
     for config in spec.ipam:
         with suppress(ValueError):
             written = ipaddress.ip_interface(config.subnet)

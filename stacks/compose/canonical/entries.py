@@ -26,6 +26,7 @@ from flota.stacks.compose.canonical.simple_values import (
     unless_empty,
 )
 from flota.stacks.compose.confidential import derived
+from flota.stacks.compose.invalid_values import leave_out
 from flota.stacks.compose.tree import Items, Map, SourceLocation, text_of
 from flota.stacks.compose.value_warnings import note
 from flota.stacks.errors import ComposeError
@@ -154,7 +155,7 @@ def extra_hosts(value: Any, location: SourceLocation) -> Items:
             here = location.of(value, host)
             for address in addresses if isinstance(addresses, Items) else [addresses]:
                 if address == "":
-                    note(here, f"{host!r} is ignored, because it has no address")
+                    leave_out(here, host, f"{host!r} has no address")
                     continue
                 made.put(f"{host}={_host_address(text_of(address), here)}", here.place)
         return made
@@ -162,7 +163,7 @@ def extra_hosts(value: Any, location: SourceLocation) -> Items:
         here = location.of(value, index)
         host, _, address = each.partition("=" if "=" in each else ":")
         if not address.strip():
-            note(here, f"{each!r} is ignored, because it has no address")
+            leave_out(here, each, f"{each!r} has no address")
             continue
         if not host.strip():
             here.fail(f"{each!r} is not HOST=ADDRESS, such as db=10.0.0.5")

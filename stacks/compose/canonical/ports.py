@@ -17,9 +17,9 @@ from flota.specs.syntax.ports import (
     proxy_protocol_of,
     published_ports,
 )
+from flota.stacks.compose.invalid_values import leave_out
 from flota.stacks.compose.limits import PORTS, count_copy, spend
 from flota.stacks.compose.tree import Items, Map, SourceLocation, copy, text_of
-from flota.stacks.compose.value_warnings import note
 from flota.v1.types_pb2 import PortConfig
 
 
@@ -29,7 +29,7 @@ def ports(value: Any, location: SourceLocation) -> Items:
     for index, each in enumerate(value):
         here = location.of(value, index)
         if isinstance(each, Map) and "target" not in each:
-            note(here, "the port is ignored, because it has no target")
+            leave_out(here, each, "a port has no target")
             continue
         try:
             entries = _long_ports(each) if isinstance(each, Map) else _short_ports(_text(each), here)

@@ -1,4 +1,4 @@
-"""Odd files whose task Docker Swarm runs (Engine 20.10.24, client 28.2.2) deploy here too."""
+"""Odd files whose task Docker Swarm runs (Engine 20.10.24, client 28.2.2) translate here too."""
 
 import pytest
 
@@ -66,7 +66,7 @@ def test_a_value_is_kept(keys):
 def test_a_value_is_corrected_or_ignored(keys, meaning, warns):
     result = translated(keys)
     assert result.services == translated(meaning).services
-    assert any("is ignored" in warning for warning in result.warnings) == warns
+    assert any("is ignored" in warning or "has an invalid value" in warning for warning in result.warnings) == warns
 
 
 @pytest.mark.parametrize(

@@ -9,12 +9,13 @@ from flota.stacks.late_keys import refuse_never_pulled, withhold
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import plan
 from flota.stacks.records import pack
+from flota.stacks.translation.stack import translate
 from flota.stacks.translation.to_compose import service_tree
 from flota.stacks.unapplied import LastRevisions, judge
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StackRevision, StackSource, StoredRevision
 from flota.v1.types_pb2 import RestartPolicy
-from tests.unit.stacks.helpers import spec, stack
+from tests.unit.stacks.helpers import project, spec, stack
 
 FILE = "services: {web: {image: x, %s}}\n"
 # A key, and what an export shows of it.
@@ -40,6 +41,24 @@ REFUSED = [
     "cpu_quota: 1", "cpu_shares: much", "cpuset: 2-1", "device_cgroup_rules: [all]", "pull_policy: sometimes",
     "security_opt: ['systempaths=unconfined']", "network_mode: lan", "volumes: ['/a:/a:ro,U']", "cgroupns_mode: host",
 ]  # fmt: skip
+# A key with an invalid value, the warning of 0.11.0, and the key with a valid value.
+INVALID = [
+    ("restart: unless_stopped", "c.yml:1: services.web.restart: it is ignored: 'a' is not allowed", "restart: always"),
+    ("tmpfs: [run]", "c.yml:1: services.base.tmpfs[0]: it is ignored: invalid value", "tmpfs: [/run]"),
+    ("tmpfs: '/a:fast'", "tmpfs (web, /a): fast is ignored: a tmpfs has no such option", "tmpfs: '/a:exec'"),
+    ("tmpfs: /a, volumes: ['/b:/a']", "c.yml:1: services.web.tmpfs: /a is ignored: another", "tmpfs: /a"),
+    ("dns: resolver", "c.yml:1: services.web.dns: DNS server 'resolver' is ignored, because", "dns: 192.0.2.1"),
+    ("devices: [fuse]", "c.yml:1: services.web.devices[0]: it is ignored: invalid", "devices: [/dev/a, /dev/b:/dev/a]"),
+    ("extra_hosts: [db]", "c.yml:1: services.web.extra_hosts[0]: 'db' is ignored", "extra_hosts: [db=192.0.2.1]"),
+    ("ports: [{published: 81}]", "c.yml:1: services.web.ports[0]: the port is ignored", "ports: [{target: 81}]"),
+    ("shm_size: lots", "c.yml:1: services.web.shm_size: it is ignored: invalid value", "shm_size: 1m"),
+    ("stop_signal: '99'", "c.yml:1: services.web.stop_signal: stop signal 99 is ignored", "stop_signal: '9'"),
+    (
+        "scale: 2, networks: {default: {ipv4_address: 10.9.0.9}}",
+        "c.yml:1: services.web.networks: 10.9.0.9 is ignored, because only",
+        "networks: {default: {ipv4_address: 10.9.0.9}}",
+    ),
+]
 WITHOUT_EFFECT = [
     "expose: [80]", "pull_policy: always", "pull_policy: missing", "pull_policy: every_12h", "runtime: runc",
     "network_mode: bridge", "security_opt: ['label:type:x']", "cpu_period: 50000", "cpu_quota: -1",
@@ -109,6 +128,35 @@ def test_a_key_is_refused_only_where_it_is_new(keys):
     assert (refusal, deployed(keys, revision)[1]) == ("", "")
 
 
+@pytest.mark.parametrize(("keys", "warning", "valid"), INVALID)
+def test_an_invalid_value_is_refused_only_where_it_is_new(keys, warning, valid):
+    assert "c.yml:1: " in deployed(keys, running=None)[1]
+    for before in (deployed(valid, running=None), (None, "", of_0_11(FILE % ""))):
+        assert before[1] == ""
+        assert "(web) has an invalid value" in deployed(keys, before[2])[1]
+    # The service of Docker's client has no revision.
+    for past in ([of_0_11(FILE % keys)], [of_0_11("", warning)], []):
+        made, refusal, revision = deployed(keys, *past)
+        assert (refusal, len(made.unapplied), deployed(keys, revision)[1]) == ("", 1, "")
+
+
+@pytest.mark.parametrize(
+    ("texts", "is_refused"),
+    [
+        ([FILE % "restart: often", FILE % "restart: always"], False),
+        ([FILE % "restart: always", FILE % "restart: often"], True),
+        ([FILE % "tmpfs: [a]", FILE % "tmpfs: !override [/a]"], False),
+        ([FILE % "tmpfs: [a]", FILE % "tmpfs: [/a]"], True),
+        (["services: {web: {image: x}, off: {image: x, restart: often, profiles: [p]}}"], False),
+        (["services: {web: {extends: off, profiles: !reset []}, off: {image: x, restart: a, profiles: [p]}}"], True),
+        ([FILE % "build: {extra_hosts: [db]}"], False),
+        (["services: {web: {build: {extra_hosts: [db]}}}"], True),
+    ],
+)
+def test_an_invalid_value_counts_only_if_it_stays(texts, is_refused):
+    assert bool(translate(project(*texts), "s", preview=True).unapplied) == is_refused
+
+
 @pytest.mark.parametrize("keys", WITHOUT_EFFECT)
 def test_a_key_that_changes_no_result_causes_no_finding(keys):
     made = stack(FILE % keys + "networks: {default: {driver: bridge}}")
@@ -147,22 +195,53 @@ def test_a_commit_cannot_skip_the_registry():
     assert (made.applied_keys, len(made.unapplied)) == (set(), 1)
 
 
-def test_dependents_restart_with_an_updated_dependency():
-    def file(version, restart="true"):
-        return stack(f"""services:
+class Chain:
+    """A stack in which api depends on app, and app on db."""
+
+    def __init__(self):
+        self.running = {}
+        self.deploy(1)
+
+    def deploy(self, version, restart="true", app="x", writes=("s_db", "s_app", "s_api", "s_other")):
+        """Return the services that the plan restarts. The deploy stops after those in `writes`."""
+        made = stack(f"""services:
           db: {{image: 'db:{version}'}}
-          app: {{image: x, depends_on: {{db: {{restart: {restart}}}}}}}
+          app: {{image: {app}, depends_on: {{db: {{restart: {restart}}}}}}}
           api: {{image: x, depends_on: {{app: {{restart: {restart}}}}}}}
           other: {{image: x, depends_on: [db]}}""")
-
-    running = {one.annotations.name: Service(spec=one) for one in file(1).services}
-
-    def restarted(made):
-        steps = [step for step in plan(made, StackState(copy.deepcopy(running))).steps if step.kind == "service"]
-        running.update({step.name: Service(spec=step.spec) for step in steps})
+        steps = [step for step in plan(made, StackState(copy.deepcopy(self.running))).steps if step.kind == "service"]
+        self.running.update({step.name: Service(spec=step.spec) for step in steps if step.name in writes})
         return [step.name for step in steps if step.action != "same" and step.restarts]
 
-    assert restarted(file(1)) == []
-    assert restarted(file(2)) == restarted(file(3)) == ["s_api", "s_app", "s_db"]
-    assert restarted(file(3)) == restarted(file(3, "false")) == []
-    assert restarted(file(4, "false")) == ["s_db"]
+
+def test_dependents_restart_with_an_updated_dependency():
+    chain = Chain()
+    assert chain.deploy(1) == []
+    assert chain.deploy(2) == chain.deploy(3) == ["s_api", "s_app", "s_db"]
+    assert chain.deploy(3, app="y") == chain.deploy(3) == ["s_api", "s_app"]
+    assert chain.deploy(3) == chain.deploy(3, "false") == []
+    assert chain.deploy(4, "false") == ["s_db"]
+    assert chain.deploy(4) == []
+
+
+@pytest.mark.parametrize("app", ["x", "y"])
+def test_the_next_deploy_makes_up_the_restarts_of_one_that_has_stopped(app):
+    chain = Chain()
+    chain.deploy(2, app=app, writes=["s_db"])
+    assert chain.deploy(2, writes=["s_app"]) == ["s_api", "s_app"]
+    assert chain.deploy(2) == ["s_api"]
+    assert chain.deploy(2) == []
+
+
+def test_a_new_dependent_owes_no_restart():
+    chain = Chain()
+    chain.deploy(2)
+    del chain.running["s_app"], chain.running["s_api"]
+    assert chain.deploy(2) == chain.deploy(2) == []
+
+
+def test_a_dependency_that_was_updated_by_hand_restarts_nothing():
+    chain = Chain()
+    chain.deploy(2)
+    chain.running["s_db"].spec.task.force_update += 1
+    assert chain.deploy(2) == []

@@ -206,6 +206,15 @@ def test_a_deployed_value_is_not_kept_in_place_of_a_given_variable() -> None:
         read_edited("shop", first.source.text, deployed(first), {"PASSWORD": "new"})
 
 
+@pytest.mark.parametrize("variable", ["NEW", "TAG"])
+def test_an_edit_needs_no_variable_of_a_build(variable: str) -> None:
+    former = Deployed(loaded("services: {web: {image: 'web:${TAG}'}}").source)
+    text = f"services: {{app: {{image: app, build: {{args: [A=${variable}]}}, user: USER}}}}"
+    assert not read_edited("shop", text, former).unapplied
+    with pytest.raises(ComposeError, match=f"the variable {variable}"):
+        read_edited("shop", text.replace("USER", f"${variable}"), former)
+
+
 def test_a_hook_gets_a_given_variable() -> None:
     text = "services: {web: {image: web, post_start: [{command: a, environment: [ZONE]}]}}"
     assert variables_of(text) == ["ZONE"]
