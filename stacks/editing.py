@@ -272,13 +272,14 @@ class _Completer:
         if (variables := _environment(service)) is None:
             return
         path = "services", key, "environment"
-        values = dict(line.partition("=")[::2] for line in spec.task.container.env)
+        lines = (line.partition("=") for line in spec.task.container.env)
+        values = {name: _literal(value) if equals else None for name, equals, value in lines}
         for name, value in variables.items():
             if value is None and name in self._given:
                 continue
             is_kept = self._is_unchanged(*path, name)
             if (value is None or self._needs_deployed(value)) and is_kept and name in values:
-                variables[name] = _literal(values[name])
+                variables[name] = values[name]
             elif value is None and not is_kept:
                 raise ComposeError(_without_value(name), FILE, variables.place_of(name).line)
         # With `extends`, a deployed variable may also have come from the other service.
@@ -286,7 +287,7 @@ class _Completer:
         if "env_file" in service and self._is_unchanged("services", key, "env_file") and not is_extending:
             for name, value in values.items():
                 if (*path, name) not in self._old and (*path, name) not in self._new:
-                    variables.put(name, _literal(value), service.place_of("env_file"))
+                    variables.put(name, value, service.place_of("env_file"))
             service.drop("env_file")
         if variables:
             service.put("environment", variables)

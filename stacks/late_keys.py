@@ -24,6 +24,8 @@ from flota.v1.types_pb2 import Mount, Throttle
 UNSUPPORTED, WITHHELD = "unsupported", "withheld"
 DEVICE, MOUNT_OPTIONS = "volumes.driver_opts.device", "volumes.options"
 PULL_POLICY, RESTART = "pull_policy", "depends_on.restart"
+# The variables of `environment` that have no value.
+UNSET = "environment.unset"
 # The lists under `blkio_config`.
 THROTTLES: Mapping[str, Throttle.Kind.ValueType] = {
     "device_read_bps": Throttle.KIND_READ_BYTES,
@@ -42,6 +44,8 @@ _OF_SWARM = frozenset({
     "cgroup_parent", "cgroupns_mode", "domainname", "entrypoint", "external_links", "mac_address", "network_mode",
     "devices", "networks.ipv6_address", "security_opt", DEVICE, MOUNT_OPTIONS, *_WITH_INVALID_VALUES,
 })  # fmt: skip
+# No search of a source finds these.
+_UNTRACED = (DEVICE, MOUNT_OPTIONS, UNSET)
 # What follows a key in a file, for keys of which only some values were ignored.
 _VALUES = {
     "entrypoint": r"""(?:\[\s*\]|""|'')""",
@@ -62,6 +66,10 @@ def _drop_entrypoint(spec: ServiceSpec) -> None:
     del spec.task.container.command[:]
 
 
+def _drop_unset(spec: ServiceSpec) -> None:
+    spec.task.container.env[:] = [variable for variable in spec.task.container.env if "=" in variable]
+
+
 # By key: takes its effect out of a spec.
 _UNDO: Mapping[str, Callable[[ServiceSpec], object]] = {
     "blkio_config": lambda spec: spec.task.container.ClearField("throttles"),
@@ -72,6 +80,7 @@ _UNDO: Mapping[str, Callable[[ServiceSpec], object]] = {
     "device_cgroup_rules": lambda spec: spec.task.container.ClearField("device_rules"),
     "domainname": lambda spec: spec.task.container.sysctls.pop(DOMAIN, None),
     "entrypoint": _drop_entrypoint,
+    UNSET: _drop_unset,
 }
 
 
@@ -85,6 +94,11 @@ def parts_of(entry: str) -> tuple[str, str]:
     """Return the subject and the key of an entry."""
     subject, key = [*entry.split(" "), "", ""][1:3]
     return subject, key
+
+
+def is_reported(entry: str) -> bool:
+    """Whether users hear of an unapplied entry. Most variables without a value are in no image, and change nothing."""
+    return not (entry.startswith(f"{WITHHELD} ") and parts_of(entry)[1] == UNSET)
 
 
 def has_pull_policy(stack: Stack, service: str, policy: str) -> bool:
@@ -148,7 +162,8 @@ def withhold(stack: Stack, state: StackState) -> list[str]:
             _UNDO[key](specs[name])
     stack.services = [specs[spec.annotations.name] for spec in stack.services]
     stack.applied_keys, stack.restarts_with = stack.applied_keys.difference(withheld), restarts_with
-    return [f"{stack.unapplied[entry]}; to apply it, deploy once without it, and then with it" for entry in withheld]
+    remedy = "to apply it, deploy once without it, and then with it"
+    return [f"{stack.unapplied[entry]}; {remedy}" for entry in filter(is_reported, withheld)]
 
 
 def _keep_devices(spec: ServiceSpec, running: ServiceSpec) -> None:
@@ -189,6 +204,6 @@ class EarlierRevision:
         if key not in self._users:
             # A revision keeps only some warnings, and a deploy that has changed nothing renews only its source.
             written = rf"""\b{re.escape(key.rpartition(".")[2])}["']?:\s*{_VALUES.get(key, "")}"""
-            is_possible = self._tells_nothing or key in (DEVICE, MOUNT_OPTIONS) or re.search(written, self._source)
+            is_possible = self._tells_nothing or key in _UNTRACED or re.search(written, self._source)
             self._users[key] = self._subjects if is_possible else set()
         return subject in self._users[key]

@@ -8,10 +8,11 @@ so the displayed plan is exactly what changes.py executes.
 import copy
 import hashlib
 import json
+import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, cast
+from typing import Any, Literal, NamedTuple, cast
 
 from flota.specs.access.ownership import SHARED, TAKEN_OVER
 from flota.specs.defaults import with_defaults
@@ -339,6 +340,19 @@ def _becomes_current(version: File) -> str:
     return f"version {number_of(version)} becomes the current one"
 
 
+class _Clock(NamedTuple):
+    """The label RESTARTS of a service."""
+
+    # The logical time of its last update, and the latest one of its dependencies that it has restarted for.
+    updated: int = 0
+    seen: int = 0
+
+    @classmethod
+    def of(cls, spec: ServiceSpec) -> _Clock:
+        found = re.fullmatch(r"([0-9]{1,9})/([0-9]{1,9})", spec.task.container.labels.get(RESTARTS, ""))
+        return cls(*map(int, found.groups())) if found else cls()
+
+
 class _ServicePlanner:
     """Plans a stack's services. `plan` explains the arguments."""
 
@@ -381,39 +395,41 @@ class _ServicePlanner:
     def _restart_dependents(self, specs: Sequence[ServiceSpec], steps: dict[str, Step]) -> None:
         """Apply `depends_on.restart` to `steps`.
 
-        A deploy that replaces a dependency's tasks sets its clock ahead of those of its dependents. A service that is
-        behind a dependency restarts, and catches up. The next deploy thus makes up the restarts of one that stopped.
+        A deploy that updates a dependency's tasks sets its clock ahead of what its dependents have seen. These restart,
+        and catch up. The next deploy thus makes up the restarts of one that has stopped. As in Compose, a restart is
+        no update, and does not pass on.
         """
         restarts_with = self._stack.restarts_with
-        clocks = defaultdict(int, {name: _clock_of(service.spec) for name, service in self._state.services.items()})
+        clocks = defaultdict(_Clock, {name: _Clock.of(service.spec) for name, service in self._state.services.items()})
         dependents: dict[str, list[str]] = defaultdict(list)
         for name, dependencies in restarts_with.items():
             for dependency in dependencies:
                 dependents[dependency].append(name)
         for spec in specs:
             step = steps[name := spec.annotations.name]
+            updated, seen = clocks[name]
             # A dependency that closes a cycle is not among those of the spec.
             awaited = [one.service for one in spec.depends_on if one.service in restarts_with.get(name, ())]
-            ahead = [other for other in awaited if clocks[other] > clocks[name]]
-            if step.action == "refuse" or asks_for_runs(spec) or not (ahead or (step.restarts and dependents[name])):
+            ahead = [other for other in awaited if clocks[other].updated > seen]
+            if step.restarts and dependents[name]:
+                updated = 1 + max(updated, *(clocks[other].seen for other in dependents[name]))
+            clock = _Clock(updated, max((clocks[other].updated for other in ahead), default=seen))
+            if clock == clocks[name] or step.action == "refuse" or asks_for_runs(spec):
                 continue
-            clock = max((clocks[other] for other in ahead), default=0)
-            if dependents[name] and name in self._state.services:
-                clock = max(clock, *(clocks[other] + 1 for other in (name, *dependents[name])))
             clocks[name], steps[name] = clock, self._step(spec, clock)
             if steps[name].restarts and not step.restarts:
                 note = f"it restarts with {', '.join(ahead)}"
                 steps[name] = replace(steps[name], note="; ".join(filter(None, (steps[name].note, note))))
 
-    def _step(self, spec: ServiceSpec, clock: int = 0) -> Step:
+    def _step(self, spec: ServiceSpec, clock: _Clock | None = None) -> Step:
         name = spec.annotations.name
         existing = self._state.services.get(name)
         is_one_shot = name in self._one_shots
         is_job = is_one_shot if existing is None else has_job_mode(existing.spec)
         declared = self._declared(spec, existing, is_job)
-        if clock:
+        if clock is not None:
             declared = copy.deepcopy(declared)
-            declared.task.container.labels[RESTARTS] = str(clock)
+            declared.task.container.labels[RESTARTS] = f"{clock.updated}/{clock.seen}"
         if self._since is None:
             step = self._write(declared, declared, None)
             spec = declared
@@ -492,11 +508,6 @@ class _ServicePlanner:
     def _trusted(self, live: ServiceSpec) -> ServiceSpec:
         """Return `live` without backup commands through which an operator could use the service's new host access."""
         return unnamed.without_commands(live) if live.annotations.name in self._state.untrusted_commands else live
-
-
-def _clock_of(spec: ServiceSpec) -> int:
-    text = spec.task.container.labels.get(RESTARTS, "")
-    return int(text) if text.isdecimal() and len(text) < 10 else 0
 
 
 def _unwritten(job: Step) -> Step:

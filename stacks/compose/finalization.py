@@ -137,7 +137,8 @@ def _read_env_files(
 ) -> None:
     """Merge env files into `environment` and label files into `labels`, and resolve names without a value.
 
-    Inline values take precedence. A file may refer to the service's own variables, and to earlier files.
+    Inline values take precedence. A file may refer to the service's own variables, and to earlier files. A variable
+    that gets no value is among the `resets` of `environment`, because it removes the image's.
     """
     for key, section in (("env_file", "environment"), ("label_file", "labels")):
         files = service.get(key, Items(location.place))
@@ -166,6 +167,7 @@ def _read_env_files(
                 spend(TEXT, len(value or ""), made.place_of(name))
             if value is None and section == "environment":
                 made.drop(name)
+                made.resets.add(name)
             else:
                 made[name] = "" if value is None else value
         service.put(section, made, made.place)

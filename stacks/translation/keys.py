@@ -105,7 +105,12 @@ def decide_keys(
     services = tree["services"]
     for key, service in services.items():
         spec = specs[name := scoped(stack.name, key)]
-        for use in (*_applied(spec, service), *_refused(service), *_devices(spec, service, tree)):
+        for use in (
+            *_applied(spec, service),
+            *_refused(service),
+            *_devices(spec, service, tree),
+            *_unset(spec, service),
+        ):
             record(use, name, key, place_of(services, key, use.key))
         for gap in (*(service.gaps or ()), *invalid[key]):
             # A service still has the key `build` only if it is not built.
@@ -255,6 +260,14 @@ _APPLIED: Mapping[str, Callable[[ServiceSpec, Map], bool]] = {
     late_keys.PULL_POLICY: _pull_policy,
     "runtime": _runtime,
 }
+
+
+def _unset(spec: ServiceSpec, service: Map) -> Iterator[_Use]:
+    """Let the variables without a value remove those of the image, as in Compose and Swarm."""
+    if "environment" in service and (names := sorted(service["environment"].resets)):
+        variables = spec.task.container.env
+        variables[:] = sorted([*variables, *names], key=lambda text: text.partition("=")[0])
+        yield _Use(late_keys.UNSET, names)
 
 
 def _devices(spec: ServiceSpec, service: Map, tree: Map) -> Iterator[_Use]:

@@ -7,6 +7,7 @@ from flota.manager.controllers.stacks.history import revisions
 from flota.manager.problems.model import WARNING, AsyncFindings, Code, Subject, View, each, whole_swarm
 from flota.manager.problems.rules.deploys import VARIABLE_UNSET
 from flota.specs.messages.command_lines import shell_words
+from flota.stacks.late_keys import is_reported
 from flota.stacks.records import unpack
 from flota.stacks.unapplied import REMEDIES, VARIABLE, kind_of
 from flota.v1.stack_pb2 import StackRevision
@@ -35,7 +36,7 @@ async def unapplied_files(view: View) -> AsyncFindings:
     for (name, _), entries in zip(newest, unpacked, strict=True):
         subject = Subject("stack", name, stack=name)
         for kind, remedy in REMEDIES.items():
-            texts = sorted(text for key, text in entries.items() if kind_of(key) == kind)
+            texts = sorted(text for key, text in entries.items() if kind_of(key) == kind and is_reported(key))
             if not texts:
                 continue
             fix = f"{remedy}; then deploy again; to see its files: flota stack history {shell_words(name)}"

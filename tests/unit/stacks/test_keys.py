@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from flota.specs.containers.container_settings import command_line
-from flota.stacks.late_keys import refuse_never_pulled, withhold
+from flota.stacks.late_keys import is_reported, refuse_never_pulled, withhold
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import plan
 from flota.stacks.records import pack
@@ -103,6 +103,16 @@ def test_a_key_that_was_ignored_changes_nothing_until_it_is_added_again(keys, ev
     _, _, revision = deployed("", revision)
     made, refusal, _ = deployed(keys, revision)
     assert (refusal, made.services, made.unapplied) == ("", [spec(keys)], {})
+
+
+def test_a_variable_without_a_value_unsets_the_images_only_where_it_is_new():
+    keys, running = "environment: [B, A=1]", "environment: [A=1]"
+    for past, before in (([], None), ([deployed(running)[2]], running)):
+        assert deployed(keys, *past, running=before)[0].services[0].task.container.env == ["A=1", "B"]
+    revision = of_0_11()
+    for _ in range(2):
+        made, refusal, revision = deployed(keys, revision, running=running)
+        assert (refusal, made.services, list(filter(is_reported, made.unapplied))) == ("", [spec(running)], [])
 
 
 def test_a_withheld_key_is_applied_with_another_value():
@@ -217,7 +227,7 @@ class Chain:
 def test_dependents_restart_with_an_updated_dependency():
     chain = Chain()
     assert chain.deploy(1) == []
-    assert chain.deploy(2) == chain.deploy(3) == ["s_api", "s_app", "s_db"]
+    assert chain.deploy(2) == chain.deploy(3) == ["s_app", "s_db"]
     assert chain.deploy(3, app="y") == chain.deploy(3) == ["s_api", "s_app"]
     assert chain.deploy(3) == chain.deploy(3, "false") == []
     assert chain.deploy(4, "false") == ["s_db"]
@@ -228,9 +238,10 @@ def test_dependents_restart_with_an_updated_dependency():
 def test_the_next_deploy_makes_up_the_restarts_of_one_that_has_stopped(app):
     chain = Chain()
     chain.deploy(2, app=app, writes=["s_db"])
-    assert chain.deploy(2, writes=["s_app"]) == ["s_api", "s_app"]
-    assert chain.deploy(2) == ["s_api"]
+    assert chain.deploy(2) == ["s_app"]
     assert chain.deploy(2) == []
+    chain.deploy(3, app="z", writes=["s_db", "s_app"])
+    assert chain.deploy(3, app="z") == ["s_api"]
 
 
 def test_a_new_dependent_owes_no_restart():

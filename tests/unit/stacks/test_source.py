@@ -215,6 +215,14 @@ def test_an_edit_needs_no_variable_of_a_build(variable: str) -> None:
         read_edited("shop", text.replace("USER", f"${variable}"), former)
 
 
+def test_an_edit_keeps_a_variable_unset() -> None:
+    Path("web.env").write_text("IN_FILE")
+    first = loaded("services: {web: {image: web, environment: [INLINE], env_file: web.env}}")
+    former = Deployed(first.source, StackRevision(services=first.services))
+    assert read_edited("shop", first.source.text, former).services == first.services
+    assert "INLINE" in first.services[0].task.container.env
+
+
 def test_a_hook_gets_a_given_variable() -> None:
     text = "services: {web: {image: web, post_start: [{command: a, environment: [ZONE]}]}}"
     assert variables_of(text) == ["ZONE"]
