@@ -3,10 +3,11 @@
 import io
 import json
 import os
+import shutil
 import signal
 import subprocess
 import tarfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from flota.lab import Lab, machine
@@ -35,12 +36,14 @@ def _write_database_image(path: Path) -> None:
 class DockerHost:
     """The node m1. Each project is a folder of `folder`."""
 
-    def __init__(self, lab: Lab, folder: Path) -> None:
+    def __init__(self, lab: Lab, folder: Path, *, with_database: bool = True) -> None:
         self.lab = lab
         self.node = lab.nodes["m1"]
         self.folder = folder
         (folder / "bin").mkdir()
         (folder / "bin/docker").symlink_to(TOOLS["docker"])
+        # Any init serves for `init: true`.
+        (folder / "bin/docker-init").symlink_to(shutil.which("catatonit"))
         (folder / "config/cli-plugins").mkdir(parents=True)
         (folder / "config/cli-plugins/docker-compose").symlink_to(TOOLS["compose-newest"])
         self._variables = {
@@ -49,8 +52,9 @@ class DockerHost:
             "DOCKER_HOST": "unix:///run/docker.sock",
         }
         self._start_docker()
-        _write_database_image(folder / "postgres.tar")
-        self.sh("docker load -q -i postgres.tar && rm postgres.tar")
+        if with_database:
+            _write_database_image(folder / "postgres.tar")
+            self.sh("docker load -q -i postgres.tar && rm postgres.tar")
 
     def _start_docker(self) -> None:
         command = isolated_daemon_command(self.lab.name, chosen_programs())
@@ -63,13 +67,15 @@ class DockerHost:
         self._start_docker()
         wait_until(lambda: "Ready" in self.node.flota("node", "ls", check=False), "flota is back")
 
-    def run(self, line: str, project: str = "", timeout: float = 180) -> subprocess.CompletedProcess[str]:
+    def run(
+        self, line: str, project: str = "", timeout: float = 180, variables: Mapping[str, str] = {}
+    ) -> subprocess.CompletedProcess[str]:
         """Run a shell line on the node, in a project's folder."""
-        return run_line(self.node, line, self.folder / project, self._variables, timeout=timeout)
+        return run_line(self.node, line, self.folder / project, {**self._variables, **variables}, timeout=timeout)
 
-    def sh(self, line: str, project: str = "", timeout: float = 180) -> str:
+    def sh(self, line: str, project: str = "", timeout: float = 180, variables: Mapping[str, str] = {}) -> str:
         """Run a shell line that must succeed, and return its output."""
-        done = self.run(line, project, timeout)
+        done = self.run(line, project, timeout, variables)
         assert done.returncode == 0, f"{line}: {done.stderr}{done.stdout}"
         return done.stdout.strip()
 
