@@ -280,7 +280,7 @@ class _Completer:
             is_kept = self._is_unchanged(*path, name)
             if (value is None or self._needs_deployed(value)) and is_kept and name in values:
                 variables[name] = values[name]
-            elif value is None and not is_kept:
+            elif value is None and not is_kept and values.get(name, "") is not None:
                 raise ComposeError(_without_value(name), FILE, variables.place_of(name).line)
         # With `extends`, a deployed variable may also have come from the other service.
         is_extending = ("services", key, "extends") in self._old

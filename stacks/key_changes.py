@@ -84,7 +84,7 @@ def _flat(value: Any, path: str = "") -> Iterable[tuple[str, str]]:
     elif isinstance(value, list):
         yield path, _listed(value)
     else:
-        yield path, "true" if value is True else str(value)
+        yield path, "true" if value is True else "null" if value is None else str(value)
 
 
 def _listed(value: list[Any]) -> str:

@@ -92,7 +92,7 @@ def _open_secrets(tree: Map) -> Iterator[tuple[SourceLocation, str]]:
     for _, service, location in _services(tree):
         environment = service.get("environment", Map(location.place))
         for key, value in environment.items():
-            if advice := _advice_on_password(key, value):
+            if advice := _advice_on_password(key, value or ""):
                 yield (
                     location.of(service, "environment").of(environment, key),
                     f"everyone who may inspect the service can read it: {advice}, and list NAME under secrets: "

@@ -138,7 +138,7 @@ def _read_env_files(
     """Merge env files into `environment` and label files into `labels`, and resolve names without a value.
 
     Inline values take precedence. A file may refer to the service's own variables, and to earlier files. A variable
-    that gets no value is among the `resets` of `environment`, because it removes the image's.
+    that gets no value stays None, and removes the image's.
     """
     for key, section in (("env_file", "environment"), ("label_file", "labels")):
         files = service.get(key, Items(location.place))
@@ -165,11 +165,7 @@ def _read_env_files(
             if value is None:
                 value = environment.get(name)
                 spend(TEXT, len(value or ""), made.place_of(name))
-            if value is None and section == "environment":
-                made.drop(name)
-                made.resets.add(name)
-            else:
-                made[name] = "" if value is None else value
+            made[name] = "" if value is None and section == "labels" else value
         service.put(section, made, made.place)
         service.drop(key)
 

@@ -53,7 +53,9 @@ class Containers:
             getattr(container, kind).extend(map(_hook, service.get(kind, ())))
         return container
 
-    def _variable(self, service: str, key: str, value: str) -> str:
+    def _variable(self, service: str, key: str, value: str | None) -> str:
+        if value is None:
+            return key
         # Compose does not expand templates, so a file may contain an unescaped template meant for the application.
         if is_foreign_template(value):
             text = f"{key} is not a template of flota, so it is passed as written"
@@ -122,7 +124,7 @@ def _hook(entry: Map) -> Hook:
         command=entry.get("command"),
         user=entry.get("user", ""),
         dir=entry.get("working_dir", ""),
-        env=sorted(f"{key}={value}" for key, value in entry.get("environment", {}).items()),
+        env=sorted(f"{key}={value}" for key, value in entry.get("environment", {}).items() if value is not None),
         privileged=entry.get("privileged", False),
         image=entry.get("image", ""),
         per_replica=entry.get("per_replica", False),

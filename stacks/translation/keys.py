@@ -109,7 +109,7 @@ def decide_keys(
             *_applied(spec, service),
             *_refused(service),
             *_devices(spec, service, tree),
-            *_unset(spec, service),
+            *_unset(service),
         ):
             record(use, name, key, place_of(services, key, use.key))
         for gap in (*(service.gaps or ()), *invalid[key]):
@@ -262,11 +262,9 @@ _APPLIED: Mapping[str, Callable[[ServiceSpec, Map], bool]] = {
 }
 
 
-def _unset(spec: ServiceSpec, service: Map) -> Iterator[_Use]:
-    """Let the variables without a value remove those of the image, as in Compose and Swarm."""
-    if "environment" in service and (names := sorted(service["environment"].resets)):
-        variables = spec.task.container.env
-        variables[:] = sorted([*variables, *names], key=lambda text: text.partition("=")[0])
+def _unset(service: Map) -> Iterator[_Use]:
+    """Yield the variables without a value, which remove those of the image."""
+    if names := sorted(name for name, value in service.get("environment", {}).items() if value is None):
         yield _Use(late_keys.UNSET, names)
 
 

@@ -86,8 +86,6 @@ def service_tree(spec: ServiceSpec, stack: str, networks: Mapping[str, str], vol
 def unsupported(spec: ServiceSpec) -> list[str]:
     """The fields of a service that Compose lacks."""
     found = []
-    if without := [name for name in spec.task.container.env if "=" not in name]:
-        found.append(f"it does not take {', '.join(without)} from its image")
     if spec.task.force_update:
         found.append("it was updated with --force")
     if others := sorted({one.architecture for one in variants_of(spec.task)}):
@@ -99,6 +97,7 @@ def unsupported(spec: ServiceSpec) -> list[str]:
 
 
 def _container(container: ContainerSpec) -> Tree:
+    variables = (each.partition("=") for each in container.env)
     return {"image": container.image} | some(
         blkio_config=some(
             **{
@@ -110,7 +109,7 @@ def _container(container: ContainerSpec) -> Tree:
         device_cgroup_rules=list(container.device_rules),
         cap_add=list(container.capability_add),
         cap_drop=list(container.capability_drop),
-        environment=dict(each.partition("=")[::2] for each in container.env if "=" in each),
+        environment={name: value if equals else None for name, equals, value in variables},
         extra_hosts=[
             f"{name}={address}" for line in container.hosts for address, *names in [line.split()] for name in names
         ],

@@ -61,7 +61,7 @@ _CHOICES: dict[str, list[Keys]] = {
         "environment",
         {"OVERRIDDEN": "", "NUMBER": 1.5, "FROM_SHELL": None, "MISSING": None, "TEXT": "a=b\n$$c ü"},
         ["FROM_DOTENV", "BOTH=${IN_BOTH}", "DEFAULT=${MISSING:-${FROM_SHELL}}", "HOME=/tmp", "TERM=dumb"],
-        {"FROM_IMAGE": None, "PATH": "/bin:/usr/bin:/usr/sbin", "HOSTNAME": "given"},
+        {"FROM_IMAGE": None, "OVERRIDDEN": None, "PATH": "/bin:/usr/bin:/usr/sbin", "HOSTNAME": "given"},
     ),
     "env_file": _each("env_file", "a.env", ["a.env", {"path": "b.env", "format": "raw"}]),
     "user": _each("user", "root", "33", "1234", "1234:55", "nobody", "www-data:nogroup"),
@@ -145,6 +145,9 @@ _MOUNTS: list[str | Keys] = [
     "./site:/data/site:ro,z",
     "./site:/data/site",
     "./app.conf:/etc/app/bound.conf:ro",
+    "./missing-@:/data/missing",
+    "./deeply/missing/@:/data/missing:ro",
+    {"type": "bind", "source": "${PWD}/absolute-@", "target": "/data/absolute", "bind": {"create_host_path": True}},
     "bound:/data/bound",
     "/data/anonymous",
     {"type": "tmpfs", "target": "/scratch/long", "tmpfs": {"size": "2m"}},
@@ -202,8 +205,10 @@ class Project:
             del self._keys[service][subject]
 
     def change(self) -> None:
-        """Add, replace and remove keys of some services."""
-        for service in self._chance.sample(self.services[:-1], len(self.services) // 2):
+        """Add, replace and remove keys of some services, and give one a new folder."""
+        changed = self._chance.sample(self.services[:-1], len(self.services) // 2)
+        self._keys[changed[0]]["fixed"][1]["volumes"].append("./added:/data/added")
+        for service in changed:
             # Several, because Compose also recreates a container for a key without effect.
             for subject in self._chance.sample(list(_CHOICES), 8):
                 if self._keys[service].pop(subject, None) is None or self._chance.random() < 0.6:

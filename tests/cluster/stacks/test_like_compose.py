@@ -25,6 +25,7 @@ pytestmark = [
 
 # By seed. The small projects cover the other sources of files and names.
 SERVICES = {0: 14, 1: 2, 2: 2}
+NEW_FOLDERS = ("/data/missing", "/data/added")
 
 # By service, or "node", and by subject.
 type Seen = dict[tuple[str, str], str]
@@ -105,11 +106,15 @@ def _parsed(service: str, printed: str) -> Seen:
 
 def _is_in_manual(subject: str, theirs: str | None, ours: str | None, keys: Keys, is_restarted: bool) -> bool:
     """`is_restarted` says that Compose has restarted the service's container, and flota has replaced it."""
+    is_root = keys.get("user", "www-data" if keys.get("image") == "probe:user" else "root") == "root"
     match subject.split():
         case ["mode", "/settings" | "/run/secrets/token"]:
             return ours == "-r--r--r--"
         case ["access", path] if not path.startswith("/data/"):
             return (theirs, ours) == (None, "ro")
+        case [_, path] if path.startswith(NEW_FOLDERS) and not is_root:
+            # The user can write to the folder only with flota.
+            return theirs in (None, "no", "0:0") and ours not in (None, "no", "0:0")
         case [_, path] if path.endswith("/round-1"):
             folder = path.removesuffix("/round-1")
             return ours is None and (folder == "/data/anonymous" or (is_restarted and folder not in targets_of(keys)))

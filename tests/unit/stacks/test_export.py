@@ -156,12 +156,12 @@ def test_macvlan_and_ipvlan_networks_round_trip_through_an_export(driver: str, o
     assert again.tree["services"]["web"]["networks"] == attachment
 
 
-def test_unset_variables_cause_an_export_warning() -> None:
+def test_an_unset_variable_is_exported_without_a_value() -> None:
     wanted = stack("services: {web: {image: x, environment: {A: 1}}}")
     wanted.services[0].task.container.env.append("TOKEN")
     made = exported(wanted)
-    assert made.tree["services"]["web"]["environment"] == {"A": "1"}
-    assert made.warnings == ["service web: Compose cannot express this: it does not take TOKEN from its image"]
+    assert made.tree["services"]["web"]["environment"] == {"A": "1", "TOKEN": None}
+    assert not made.warnings
 
 
 @pytest.mark.parametrize("section", ["volumes", "networks", "secrets", "configs"])

@@ -218,7 +218,7 @@ def test_environment_overrides_env_files_and_later_files_win(tmp_path: Path) -> 
         b__env="B=b\nF\n",
     )
     web = loaded(tmp_path, environment={"OUTER": "o", "F": "mine"}).tree["services"]["web"]
-    assert dict(web["environment"]) == {"A": "a", "B": "b", "C": "c", "D": "o", "F": "mine"}
+    assert dict(web["environment"]) == {"A": "a", "B": "b", "C": "c", "D": "o", "E": None, "F": "mine"}
     assert "env_file" not in web
 
 

@@ -29,7 +29,7 @@ def merged(base: str, over: str, *more: str, top: str = "") -> Any:
         ("command: [a, b], entrypoint: c", "command: , entrypoint: ~", {}),
         ("entrypoint: a b", "entrypoint: c", {"entrypoint": ["c"]}),
         ("environment: {A: 1, B: 2}", "environment: [B=3, C=4]", {"environment": {"A": "1", "B": "3", "C": "4"}}),
-        ("environment: [A=1]", "environment: {A: }", {"environment": {}}),
+        ("environment: [A=1]", "environment: {A: }", {"environment": {"A": None}}),
         ("labels: [a=1]", "labels: {b: 2}", {"labels": {"a": "1", "b": "2"}}),
         ("dns: 1.1.1.1", "dns: [2.2.2.2, 1.1.1.1]", {"dns": ["1.1.1.1", "2.2.2.2"]}),
         ("cap_add: [A]", "cap_add: [B, A]", {"cap_add": ["A", "B"]}),

@@ -14,6 +14,7 @@ services:
         order: stop-first
     environment:
       DATABASE_URL: postgres://shop@db/shop
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"
@@ -87,6 +88,7 @@ services:
         max_attempts: 3
     environment:
       DATABASE_URL: postgres://shop@db/shop
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"
@@ -133,6 +135,7 @@ services:
         parallelism: 2
     environment:
       DATABASE_URL: postgres://shop@db/shop
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"
@@ -183,6 +186,7 @@ services:
           memory: "536870912"
     environment:
       DATABASE_URL: postgres://shop@db/shop
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"

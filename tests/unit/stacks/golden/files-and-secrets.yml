@@ -13,6 +13,7 @@ services:
       LEVEL: debug
       NAME: Flota "swarm"
       NESTED: a b
+      NOT_SET_ANYWHERE: null
       PLAIN: a b
       RAW: '"quoted" $$HOME # all of it'
       SINGLE: Flota "swarm" is literal

@@ -40,6 +40,7 @@ services:
     - 149.112.112.112
     environment:
       DB_HOST: db
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"
@@ -68,6 +69,7 @@ services:
     - 149.112.112.112
     environment:
       DB_HOST: db
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"
@@ -108,6 +110,7 @@ services:
     - 149.112.112.112
     environment:
       DB_HOST: db
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"

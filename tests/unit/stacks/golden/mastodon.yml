@@ -30,6 +30,7 @@ services:
     - 149.112.112.112
     environment:
       DB_HOST: db
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"
@@ -58,6 +59,7 @@ services:
     - 149.112.112.112
     environment:
       DB_HOST: db
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"
@@ -98,6 +100,7 @@ services:
     - 149.112.112.112
     environment:
       DB_HOST: db
+      FROM_SHELL: null
       HASH: a#b
       LEVEL: info
       NAME: Flota "swarm"
