@@ -133,6 +133,7 @@ def second_replica_on_another_node(scene):
 def node_label_in_a_volumes_name(scene):
     mount = "source=shelf{{.Node.Labels.shelf}},target=/data"
     scene.service("shelved", *ON_M1, "--mount", mount, script="touch /data/a; exec sleep 1d")
+    scene.flota("volume", "create", "--node", "m1", "shelf2")
     scene.flota("node", "update", "--label-add", "shelf=2", "m1")
     problem = yield
     scene.flota("node", "update", "--label-rm", "shelf", "m1")
