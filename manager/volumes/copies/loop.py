@@ -306,5 +306,9 @@ class Copies(KeyedController[_Key]):
             if node is not None and (not plan.is_ready(node) or not lineages.has_writable_volumes(node)):
                 continue
             if node is not None and former.node_id != home.node_id:
+                now = self._clock.now()
+                await self._store.update(
+                    partial(promotion.replace_left_readers, home=home, former=former, now=now, rng=self._rng)
+                )
                 await self._nodes.set_aside(home, former)
             await self._store.update(partial(promotion.forget_former, home_id=home.id, former=former))

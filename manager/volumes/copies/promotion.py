@@ -10,13 +10,14 @@ from dataclasses import dataclass
 from random import Random
 
 from flota.manager.clocks.clock import seconds
-from flota.manager.homes.placement.homes import mounting
+from flota.manager.homes.placement.homes import homes_of, mounting
 from flota.manager.homes.states import lineages
 from flota.manager.reports.availability import is_restarting, runs_without_daemon
 from flota.manager.store import ReadTables, Transaction
 from flota.manager.volumes.copies import plan
 from flota.manager.volumes.handover.commit import hand_over
-from flota.manager.volumes.handover.groups import group_of
+from flota.manager.volumes.handover.groups import Group, group_of
+from flota.manager.volumes.handover.readers import replace_readers
 from flota.manager.volumes.handover.writers import replace_tasks
 from flota.manager.volumes.leases import rules as leases
 from flota.rpc.errors import FailedPrecondition
@@ -173,7 +174,7 @@ def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str, unfit: 
 def followers(homes: Sequence[VolumeHome], tables: ReadTables) -> list[Task]:
     """Return the next task of each slot that writes to the volumes, and so must follow them to their copy.
 
-    A reader that cannot follow waits alone: a database does not stay down for the job that dumps it.
+    A reader that cannot follow waits alone, until a move brings its data together again (moves/reunions.py).
     """
     return [task for task in group_of(homes[0], tables).future if _writes_to(homes, task)]
 
@@ -316,6 +317,18 @@ def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:
     older = (one for one in home.copies if _contains(copy, one))
     written.copies.extend(older)
     return written
+
+
+def replace_left_readers(tx: Transaction, home: VolumeHome, former: VolumeCopy, now: float, rng: Random) -> None:
+    """Replace the tasks that still read the volume on a former home, where they would never see another write.
+
+    Call it once that node answers. Until then, a reader may be writing to other storage.
+    """
+    tasks = [task for task in tx.tasks.by("node", former.node_id) if not _writes_to([home], task)]
+    readers = [task for task in tasks if any(one.id == home.id for one in homes_of(task, tx))]
+    why = f"volume {home.name} is now on {home.hostname}"
+    replace_tasks(tx, Group([home], tasks=readers), why, now, rng)
+    replace_readers(tx, former.node_id, [home.name], why, now)
 
 
 def forget_former(tx: Transaction, home_id: str, former: VolumeCopy) -> None:

@@ -1,4 +1,4 @@
-"""The controller for moves of volumes: starts those that drains and constraints require, and runs each move."""
+"""The controller for moves of volumes: starts those that drains, constraints and failovers require, and runs each."""
 
 import asyncio
 from collections.abc import Iterable, Iterator
@@ -17,8 +17,8 @@ from flota.manager.volumes.copies.kept_states import with_kept_states
 from flota.manager.volumes.handover.free_space import transfer_shortage
 from flota.manager.volumes.handover.groups import Group, group_of, groups_on
 from flota.manager.volumes.handover.needs import unmet_need
-from flota.manager.volumes.moves import targets, writes
-from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
+from flota.manager.volumes.moves import reunions, targets, writes
+from flota.manager.volumes.moves.decide import cause_of, has_turn, only_target, retry_at
 from flota.manager.volumes.moves.nodes import TransferNodes
 from flota.manager.volumes.moves.runner import Runner
 from flota.rpc.errors import FailedPrecondition, FlotaError
@@ -92,7 +92,13 @@ class Moves(KeyedController[_Key]):
         """A move to the best node that can take the group, or to `only`; not stored yet. Raises Refused."""
         snapshot, reasons = await snapshot_of(self._store), []
         fitting: list[str] = []
-        nodes = [only] if only is not None else targets.in_order(group, snapshot, self._store, self._clock.now())
+        if only is not None:
+            nodes = [only]
+        else:
+            awaited = reunions.target_of(group, self._store) or Node()
+            group = reunions.without_stranded_readers(group, self._store)
+            nodes = targets.in_order(group, snapshot, self._store, self._clock.now())
+            nodes.sort(key=lambda node: node.id != awaited.id)
         for node in nodes:
             why = targets.misfit(group, node, snapshot, self._store)
             if why := why or await unmet_need(group.future, node, group.homes, self._store, self._nodes.check_task):
@@ -142,8 +148,8 @@ class Moves(KeyedController[_Key]):
             node_ids = self._nodes_to_leave(obj)
         elif isinstance(obj, VolumeHome) and _is_news(event, obj):
             yield _Key("move", obj.move.id)
-            # Other nodes may have waited for this move to end.
-            node_ids = [*self._waiting, obj.node_id]
+            # Other nodes may have waited for this move to end, and a failover may have left volumes behind.
+            node_ids = [*self._waiting, obj.node_id, *(former.node_id for former in obj.former_homes)]
         elif isinstance(obj, Node):
             has_changed = not isinstance(old, Node) or is_news_for_tasks(old, obj)
             must_empty = _is_drained(obj) and self._store.volume_homes.by("node", obj.id)
@@ -158,12 +164,12 @@ class Moves(KeyedController[_Key]):
             runner.changed()
 
     def _nodes_to_leave(self, task: Task) -> Iterator[str]:
-        """The nodes that hold volumes of `task` and cannot run it."""
+        """The nodes that hold volumes of `task` and may be unable to run it."""
         if task.evicted or (runs_or_will_run(task) and not task.node_id):
             for home in homes.homes_of(task, self._store):
                 node = self._store.nodes.get(home.node_id)
                 fits = node is None or (constraints_hold(task, node) and not _is_drained(node))
-                if task.evicted or not fits:
+                if task.evicted or not fits or reunions.waits_after_failover(task, self._store):
                     yield home.node_id
 
     def _describe(self, key: _Key) -> str:
@@ -192,6 +198,8 @@ class Moves(KeyedController[_Key]):
             if cause_of(group, self._store) is None:
                 if any(home.move.cause and home.move.phase == VolumeMove.PHASE_FAILED for home in group.homes):
                     await self._store.update(partial(writes.forget, group=group))
+                if any(reunions.waits_after_failover(task, self._store) for task in group.future):
+                    checks.append(now + _RECHECK_INTERVAL)
                 continue
             at = retry_at(group)
             checks.append(min(at, now + _RECHECK_INTERVAL) if at > now else now + _RECHECK_INTERVAL)
@@ -210,7 +218,7 @@ class Moves(KeyedController[_Key]):
         last = group.homes[0].move
         has_failed = last.phase == VolumeMove.PHASE_FAILED and bool(last.cause)
         try:
-            move = await self.plan(group)
+            move = await self.plan(group, only_target(group, self._store))
         except Refused as error:
             target_id = error.target_id or (last.target_id if has_failed else "")
             move = VolumeMove(id=new_id(self._rng), target_id=target_id)

@@ -3407,13 +3407,13 @@ class VolumeMove(_message.Message):
         CAUSE_USER: VolumeMove._Cause.ValueType  # 0
         CAUSE_DRAIN: VolumeMove._Cause.ValueType  # 1
         CAUSE_CONSTRAINTS: VolumeMove._Cause.ValueType  # 2
-        """A writer's constraints exclude the source."""
+        """A writer's constraints exclude the source, or a failover has left a task's other data on the target."""
 
     class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
     CAUSE_USER: VolumeMove.Cause.ValueType  # 0
     CAUSE_DRAIN: VolumeMove.Cause.ValueType  # 1
     CAUSE_CONSTRAINTS: VolumeMove.Cause.ValueType  # 2
-    """A writer's constraints exclude the source."""
+    """A writer's constraints exclude the source, or a failover has left a task's other data on the target."""
 
     @_typing.final
     class EpochsEntry(_message.Message):

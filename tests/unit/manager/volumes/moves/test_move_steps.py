@@ -196,6 +196,33 @@ def test_only_a_drain_or_an_excluded_writer_causes_a_move(expected, given):
     assert decide.cause_of(group_in(store), store) == expected
 
 
+FAILED_OVER, DUMP = home(promoted=copy_on("a")), service("dump", "data,ro", "/srv")
+LEFT_ON_B = DUMP, ended("b", of=DUMP), changed(task("", of=DUMP), bind_search={})
+INDEXER = service("indexer", "data,ro", "own")
+OWN_ON_B = INDEXER, task("", of=INDEXER), home("b", name="own", writers=["indexer"]), node("b", "own")
+
+
+@cases(
+    bind=("data to b", FAILED_OVER, *LEFT_ON_B),
+    no_failover=("", *LEFT_ON_B),
+    node_down=("", FAILED_OVER, *LEFT_ON_B, node("b", status__state=DOWN)),
+    node_paused=("", FAILED_OVER, *LEFT_ON_B, node("b", **PAUSED)),
+    not_set_aside=("", changed(FAILED_OVER, former_homes=[copy_on("b")]), *LEFT_ON_B),
+    unchecked_bind=("", FAILED_OVER, *LEFT_ON_B, task("", of=DUMP)),
+    shared_bind=("", FAILED_OVER, *LEFT_ON_B, changed(task("", of=DUMP), bind_search={"node_ids": ["a"]})),
+    stopped_reader=("", FAILED_OVER, *LEFT_ON_B[:2]),
+    own_volume=("own to a", FAILED_OVER, *OWN_ON_B),
+    other_volume_moves=("", changed(FAILED_OVER, move=move()), *OWN_ON_B),
+    pinned=("data to b", FAILED_OVER, PINNED_READER, ended("b", of=PINNED_READER), task("", of=PINNED_READER)),
+    pinned_later=("", FAILED_OVER, PINNED_READER, task("", of=PINNED_READER)),
+)
+def test_volumes_move_together_for_a_reader_that_a_failover_has_left_behind(expected, given):
+    store = store_with(*given)
+    groups = (group_of(one, store) for one in store.volume_homes)
+    moves = [f"{one.names[0]} to {decide.only_target(one, store).id}" for one in groups if decide.cause_of(one, store)]
+    assert ", ".join(moves) == expected
+
+
 def other_move(node_id, name, writer="web"):
     return home(node_id, name, writers=[writer], move=move(id=name))
 
