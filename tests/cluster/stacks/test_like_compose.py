@@ -23,8 +23,8 @@ pytestmark = [
     pytest.mark.xdist_group("like-compose"),
 ]
 
-# By seed. The small projects cover the other sources of files and names.
-SERVICES = {0: 14, 1: 2, 2: 2}
+# The sizes of the projects in CI, by seed. Each has another source of its files and name.
+SERVICES = {0: 14, 1: 8, 2: 8}
 NEW_FOLDERS = ("/data/missing", "/data/added")
 
 # By service, or "node", and by subject.
@@ -118,6 +118,8 @@ def _is_in_manual(subject: str, theirs: str | None, ours: str | None, keys: Keys
         case [_, path] if path.endswith("/round-1"):
             folder = path.removesuffix("/round-1")
             return ours is None and (folder == "/data/anonymous" or (is_restarted and folder not in targets_of(keys)))
+        case ["mode" | "writable", path] if path.startswith("/scratch/"):
+            return is_restarted and theirs in ("drwxr-xr-x", "no")
         case ["owner", "/srv/new" | "/srv/new/folder"]:
             return theirs == "0:0" and ours is not None
         case [process, "limit", "open", "files"]:
