@@ -85,6 +85,8 @@ class ImageVolumes:
     kept: dict[str, str] = field(default_factory=dict)
     # The paths that are a part of the mount above them.
     merged: set[str] = field(default_factory=set)
+    # The paths whose volume has a list of the image's files, or gets one before the start.
+    listed: set[str] = field(default_factory=set)
 
 
 @dataclass(frozen=True)

@@ -55,6 +55,7 @@ from flota.worker.runtime.security.users import Account
 from flota.worker.runtime.storage import image_volumes, new_volumes, project_mounts, shipped_files
 from flota.worker.runtime.storage.kept_files import carry_over
 from flota.worker.volumes import driver_mounts, implicit
+from flota.worker.volumes.copy_up import LIST_FOLDER
 from flota.worker.volumes.filling import copy_up
 from flota.worker.volumes.project_folders import ProjectFolders
 from flota.worker.volumes.refresh import SHIPPED_FILE, Mode, read_listing
@@ -208,7 +209,7 @@ class Maker:
         for number, path in enumerate(dict.fromkeys((*container.image.volumes, *plan.kept)), len(result)):
             if path not in taken:
                 result.append(await self._image_volume(container, path, paths, number))
-        return result
+        return [*result, *(_cover_of_list(path, account) for path in sorted(plan.listed))]
 
     async def _carry_over(self, container: Container, paths: ContainerPaths) -> None:
         """Turn the directories into volumes before the container mounts them, as their former task may do that too."""
@@ -240,7 +241,10 @@ class Maker:
         if name and task.inherited_volumes.makes_volumes and not (container.again or container.volumes_from or part):
             is_other_image = (await in_thread(read_listing, data)).image_id != image_id
             is_receiving = await in_thread(self._is_replacing_files, container, paths, mount)
-            if is_other_image and not is_receiving and (seed or await in_thread(image_volumes.holds_files, content)):
+            has_files = seed is not None or await in_thread(image_volumes.holds_files, content)
+            if has_files and not image_id.startswith(SHIPPED_FILE):
+                container.image_volumes.listed.add(path)
+            if is_other_image and not is_receiving and has_files:
                 mode = Mode.NOTE if is_new else Mode.ADD_PROGRAMS
                 async with self.volumes.lock(name):
                     await implicit.refresh(mode, content, data, (image_id, ""), (), self._users_of(container))
@@ -307,6 +311,14 @@ class Maker:
             return False
         return image_volumes.holds_files(self._places(paths).data(former))
 
+    def _gets_list(self, container: Container, paths: ContainerPaths, mount: Mount, data: Path) -> bool:
+        """Whether the volume has a list of the image's files, or is about to receive one with the former files."""
+        left, path = container.task.inherited_volumes, mount_config.target(mount.target)
+        former = left.directories.get(path) if path in container.image_volumes.kept and not left.starts_beside else None
+        return implicit.has_image_files(data) or (
+            former is not None and implicit.has_image_files(self._places(paths).data(former))
+        )
+
     async def _volume(
         self, container: Container, mount: Mount, paths: ContainerPaths, number: int, account: Account
     ) -> HostMount:
@@ -358,6 +370,10 @@ class Maker:
     async def _mount_data(
         self, container: Container, mount: Mount, paths: ContainerPaths, number: int, data: Path
     ) -> HostMount:
+        if not mount.volume_subpath and await network_shares.call(
+            data, partial(self._gets_list, container, paths, mount, data)
+        ):
+            container.image_volumes.listed.add(mount_config.target(mount.target))
         if (users := self._users_of(container)) is not None:
             data = users.inside(data)
         if not mount.volume_subpath:
@@ -370,6 +386,13 @@ class Maker:
                 f"invalid volume-subpath {mount.volume_subpath!r} of volume {mount.source}: {error.strerror}"
             ) from None
         return mount_config.directory(mount, str(part))
+
+
+def _cover_of_list(path: str, account: Account) -> HostMount:
+    """Hide the list of the image's files, so that no program serves it, copies it to another volume, or changes it."""
+    cover = Mount(target=f"{path}/{LIST_FOLDER}", tmpfs_mode=0o755, tmpfs_size_bytes=4096)
+    cover.tmpfs_options.extend([f"uid={account.uid}", f"gid={account.gid}"])
+    return mount_config.tmpfs(cover)
 
 
 def _on_host(account: Account, users: UserNamespace | None) -> Account:

@@ -28,15 +28,21 @@ _CHUNK = 1 << 20
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 _PREFIX = ".flota-fill-"
+# Has the list of the image's files in a volume (refresh.py). A container sees an empty directory in its place.
+LIST_FOLDER = ".flota-files"
 
 
 def has_data(directory: str | os.PathLike[str]) -> bool:
     """Whether a volume has any files, ignoring the temporary directories of `fill`. Raises OSError.
 
-    On a network share, such a directory may belong to another node.
+    On a network share, such a directory may belong to another node. An empty LIST_FOLDER is only a mount point.
     """
     with os.scandir(directory) as entries:
-        return any(not entry.name.startswith(_PREFIX) for entry in entries)
+        return any(not entry.name.startswith(_PREFIX) and not _is_mount_point(entry) for entry in entries)
+
+
+def _is_mount_point(entry: os.DirEntry[str]) -> bool:
+    return entry.name == LIST_FOLDER and entry.is_dir(follow_symlinks=False) and not os.listdir(entry)
 
 
 def fill(content: int, token: str, *, merges: bool = False) -> None:

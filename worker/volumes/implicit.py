@@ -25,7 +25,7 @@ from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.execution import processes
 from flota.worker.runtime.security.user_namespace import UserNamespace
-from flota.worker.volumes.refresh import ASIDE, LIST, NEW, Mode, read_listing
+from flota.worker.volumes.refresh import ASIDE, LIST, NEW, Mode, has_listing, read_listing
 from flota.worker.volumes.store import Volume, Volumes
 
 _REFRESH = "flota.worker.volumes.refresh"
@@ -34,7 +34,7 @@ _REFRESH_LIMIT = 3600.0
 
 def has_image_files(data: Path) -> bool:
     """Whether an image has put files into the directory. Blocks."""
-    return exists(data / LIST)
+    return has_listing(data)
 
 
 def has_writes(data: Path) -> bool:

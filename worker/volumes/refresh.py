@@ -26,13 +26,14 @@ from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.descriptors import Closing
 from flota.worker.files.chroot import enter
 from flota.worker.images.layers.attributes import copy_attributes
-from flota.worker.volumes.copy_up import copy_file
+from flota.worker.volumes.copy_up import LIST_FOLDER, copy_file
 from flota.worker.volumes.transfer.system import sync_file_system
 
-LIST, ASIDE, NEW = ".flota-files", ".flota-fill-aside", ".flota-fill-new"
+LIST, ASIDE, NEW = f"{LIST_FOLDER}/list", ".flota-fill-aside", ".flota-fill-new"
 # How IMAGE-ID begins for shipped files. A single file is changed in place, because the new container has mounted it.
 SHIPPED_FILE, SHIPPED_FOLDER = "shipped file ", "shipped folder "
 _MAX_LIST_SIZE = 64 << 20
+_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 # Among an entry's digests while its file is being replaced.
 _UNSETTLED = "?"
@@ -64,11 +65,23 @@ class Listing(NamedTuple):
     files: dict[str, Entry]
 
 
+def has_listing(top: str | os.PathLike[str]) -> bool:
+    """Whether the volume has a list. Raises OSError."""
+    # A network share may keep root out of the directory.
+    with suppress(FileNotFoundError, PermissionError):
+        if stat.S_ISDIR(os.lstat(os.path.join(top, LIST_FOLDER)).st_mode):
+            return stat.S_ISREG(os.lstat(os.path.join(top, LIST)).st_mode)
+    return False
+
+
 def read_listing(top: str | os.PathLike[str]) -> Listing:
     """Return the volume's list. It is empty if a task has deleted or damaged it. Raises OSError."""
     with suppress(FileNotFoundError, ValueError, TypeError, AttributeError, RecursionError):
-        if stat.S_ISREG(os.lstat(path := os.path.join(top, LIST)).st_mode):
-            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        if has_listing(top):
+            with (
+                Closing(os.open(os.path.join(top, LIST_FOLDER), _DIRECTORY)) as folder,
+                open(os.open(os.path.basename(LIST), _FILE, dir_fd=folder), "rb") as file,
+            ):
                 image_id, settings, files = json.loads(file.read(_MAX_LIST_SIZE))
             entries = {name: Entry(list(one), int(size), int(time)) for name, (one, size, time) in files.items()}
             return Listing(image_id, settings, entries)
@@ -80,9 +93,13 @@ def _write_listing(listing: Listing) -> None:
         file.write(json.dumps(listing).encode())
         file.flush()
         os.fsync(file.fileno())
+    with suppress(FileNotFoundError, IsADirectoryError):
+        os.unlink(LIST_FOLDER)
+    os.makedirs(LIST_FOLDER, 0o755, exist_ok=True)
     os.rename(NEW, LIST)
-    with Closing(os.open(".", _DIRECTORY)) as top:
-        os.fsync(top)
+    for path in (LIST_FOLDER, "."):
+        with Closing(os.open(path, _DIRECTORY)) as folder:
+            os.fsync(folder)
 
 
 def _new_file() -> str:
@@ -119,7 +136,7 @@ def _present(path: str) -> str:
 def _walk(content: int) -> Iterator[tuple[str, os.stat_result]]:
     for folder, inner, files, here in os.fwalk(".", onerror=raise_if_disk_error, dir_fd=content):
         for name in [*inner, *files]:
-            if (path := f"{folder}/{name}".removeprefix("./")) != LIST:
+            if (path := f"{folder}/{name}".removeprefix("./")).partition("/")[0] != LIST_FOLDER:
                 yield path, os.lstat(name, dir_fd=here)
 
 

@@ -128,6 +128,24 @@ def test_the_writes_of_several_replicas_are_merged_until_one_is_left(make_lab, t
     assert shop.files(".shopdb-")["shop.db"] == "1 row last new"
 
 
+def test_no_task_sees_the_list_of_shipped_files(make_lab, tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN mkdir -m 777 /data\nVOLUME /data\n")
+    m1.flota("image", "build", "--network", "none", "-t", "web:1", str(tmp_path))
+    shop = Project(m1, tmp_path)
+    shop.deploy("busybox:latest", "web:1")
+    # A copy of the list would make the files in /data pass for those of an earlier image.
+    shop.run("cp -r /app/. /data; chmod u+w /app/.flota-files; echo photo >/app/upload; echo row >>/shop.db")
+    shop.write(**{"app/main": "2"})
+    shop.deploy()
+    assert shop.run("cat /data/main /app/main; find /app/.flota-files /data/.flota-files -type f") == "1 2"
+    shop.text += "volumes: {app: {}}"
+    for change in (('"./app:/app"', '"app:/app"'), ("V=1", "V=2")):
+        shop.deploy(*change)
+        assert shop.run("cat /app/upload; ls -A /app/.flota-files") == "photo"
+    assert ".flota-files/list" in shop.files("shop_app")
+
+
 @pytest.mark.needs("root")
 def test_the_writes_stay_in_a_user_namespace(make_lab, tmp_path: Path) -> None:
     (ids := tmp_path / "ids").write_text("containers:1000000:65536\n")

@@ -17,7 +17,7 @@ from flota.base.files.path_checks import is_dir, is_file
 from flota.specs.volumes.image_volumes import target_of
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime.filesystem import mounts
-from flota.worker.volumes.refresh import LIST, SHIPPED_FILE, SHIPPED_FOLDER, read_listing
+from flota.worker.volumes.refresh import SHIPPED_FILE, SHIPPED_FOLDER, read_listing
 
 _RECORD = "seed.json"
 
@@ -69,6 +69,6 @@ def give_volume(data: Path, uid: int, gid: int) -> None:
     if not uid or data.stat().st_uid == uid:
         return
     for _, folders, files, here in os.fwalk(data, onerror=raise_if_disk_error):
-        for name in {*folders, *files} - {LIST}:
+        for name in (*folders, *files):
             os.chown(name, uid, gid, dir_fd=here, follow_symlinks=False)
     os.chown(data, uid, gid)

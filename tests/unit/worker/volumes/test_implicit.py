@@ -16,6 +16,7 @@ from flota.specs.volumes.kept_names import original_of
 from flota.specs.volumes.volume_labels import SINGLE_FILES
 from flota.v1.types_pb2 import Driver
 from flota.worker.volumes import implicit, refresh
+from flota.worker.volumes.copy_up import LIST_FOLDER, has_data
 from flota.worker.volumes.refresh import ASIDE, LIST, NEW, Mode
 from flota.worker.volumes.store import VolumeInUse, Volumes
 
@@ -158,6 +159,22 @@ def test_a_damaged_list_deletes_nothing(tmp_path, text):
     assert set(WRITES.values()) <= {*read(data).values(), *read(data / ASIDE).values()}
 
 
+def test_only_a_list_makes_its_folder_count(tmp_path):
+    ((data := tmp_path / "data") / LIST_FOLDER).mkdir(parents=True)
+    assert (has_data(data), implicit.has_image_files(data)) == (False, False)
+    update(data, {})
+    assert (has_data(data), implicit.has_image_files(data)) == (True, True)
+
+
+def test_no_link_leads_to_the_list_of_another_volume(tmp_path):
+    other, data = used(tmp_path / "other"), write(tmp_path / "data", ONE)
+    (data / LIST_FOLDER).symlink_to(other / LIST_FOLDER)
+    before = refresh.read_listing(other)
+    assert not implicit.has_image_files(data)
+    update(data, {"own": "1"})
+    assert (read(data), refresh.read_listing(other)) == (ONE | {"own": "1"}, before)
+
+
 async def test_replaced_files_become_a_volume(tmp_path):
     volumes = Volumes(tmp_path / "volumes")
     await volumes.create("db.data", Driver(), {})
@@ -174,7 +191,7 @@ def test_a_new_version_brings_its_executable_bits_and_removes_its_folders(tmp_pa
     update(data := write(tmp_path / "data", {}), first)
     (write(tmp_path / f"image-{id(second)}", second) / "run").chmod(0o755)
     update(write(data, {"used/upload": "photo"}), second)
-    assert (sorted(os.listdir(data)), read(data)) == ([LIST, "run", "used"], {"run": "1", "used/upload": "photo"})
+    assert (sorted(os.listdir(data)), read(data)) == ([LIST_FOLDER, "run", "used"], {"run": "1", "used/upload": "photo"})
     assert os.access(data / "run", os.X_OK)
 
 
