@@ -284,6 +284,8 @@ def _finish(content: int, found: dict[str, os.stat_result], new: Listing, old: L
             _make_directories(_from_top(path), content)
     files = new.files | {path: old.files[path] for path in new.files.keys() - set(stale)}
     for path in stale:
+        # As in git, a replaced file is new also after a rollback. Caches of code and templates compare its time.
+        os.utime(path, follow_symlinks=False)
         status = os.lstat(path)
         if stat.S_ISREG(status.st_mode) and (status.st_mode ^ found[path].st_mode) & stat.S_IXUSR:
             os.chmod(path, stat.S_IMODE(found[path].st_mode))

@@ -159,6 +159,17 @@ def test_a_damaged_list_deletes_nothing(tmp_path, text):
     assert set(WRITES.values()) <= {*read(data).values(), *read(data / ASIDE).values()}
 
 
+def test_only_a_replaced_file_gets_the_present_time(tmp_path):
+    for files in (ONE, TWO):
+        for name in files:
+            os.utime(write(tmp_path / f"image-{id(files)}", {name: files[name]}) / name, (1, 1))
+    update(data := write(tmp_path / "data", {}), TWO)
+    for name in ("same", "code/app"):
+        os.utime(data / name, (2, 2))
+    update(data, ONE)
+    assert (data / "same").stat().st_mtime == 2 < (data / "code/app").stat().st_mtime
+
+
 def test_only_a_list_makes_its_folder_count(tmp_path):
     ((data := tmp_path / "data") / LIST_FOLDER).mkdir(parents=True)
     assert (has_data(data), implicit.has_image_files(data)) == (False, False)
