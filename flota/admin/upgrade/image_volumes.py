@@ -5,7 +5,7 @@ from flota.specs.services.service_tasks import is_job
 from flota.specs.task_states import is_replica, is_wanted
 from flota.specs.volumes.image_volumes import ending_volumes, is_disposable
 from flota.specs.volumes.implicit import are_caches
-from flota.specs.volumes.shipped_files import DISPOSABLE_WRITES, keeps_shipped_files
+from flota.specs.volumes.shipped_files import disposable_writes, keeps_shipped_files
 from flota.terminal.output.screen import echo
 from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
 lazy from flota.terminal.session import Session
@@ -28,16 +28,16 @@ async def warn_of_kept_writes(session: Session) -> None:
         if not is_disposable(path, spec.task.container.mounts)
     }
     written = {
-        (spec.annotations.name, path)
+        (spec.annotations.name, path, disposable_writes(spec))
         for spec, status in replicas
         if keeps_shipped_files(spec) and not are_caches(spec)
         for path in status.written_paths
         if path not in status.kept_volumes
     }
-    for name, path in sorted(written):
+    for name, path, remedy in sorted(written):
         echo(
             f"flota: warning: service {name} has written to its shipped files at {path}. It will keep those writes, "
-            f"and then waits for its node and gets no second replica; if they are disposable, {DISPOSABLE_WRITES}",
+            f"and then waits for its node and gets no second replica; if they are disposable, {remedy}",
             err=True,
         )
     for name, path in sorted(found):

@@ -7,13 +7,20 @@ from collections.abc import Iterable
 
 from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_job
+from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.image_volumes import is_shipped, target_of
 from flota.specs.volumes.writers import starts_first
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
-DISPOSABLE_WRITES = "add `x-flota: {lost_after: 15s}`, or add `:ro` and a tmpfs at the folder that it writes to"
+READ_ONLY = "add `:ro` and a tmpfs at the folder that it writes to"
+
+
+def disposable_writes(spec: ServiceSpec) -> str:
+    """Say how the writes stop tying the service to one node and task. Beside a copied volume they are no cache."""
+    is_cache_possible = not any(map(is_copied, spec.task.container.mounts))
+    return f"add `x-flota: {{lost_after: 15s}}`, or {READ_ONLY}" if is_cache_possible else READ_ONLY
 
 
 def shipped_at(path: str, mounts: Iterable[Mount]) -> Mount | None:

@@ -23,12 +23,13 @@ from flota.specs.volumes.image_volumes import (
 )
 from flota.specs.volumes.implicit import are_caches
 from flota.specs.volumes.kept_files import NAMED
-from flota.specs.volumes.shipped_files import DISPOSABLE_WRITES, shipped_at
+from flota.specs.volumes.shipped_files import READ_ONLY, disposable_writes, shipped_at
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
 _SECOND_REPLICA = "a second replica would lack; mount a volume before you scale it"
+_CANARY = "a canary would lack; update it without a canary"
 
 
 class FilesAtRisk(FailedPrecondition):
@@ -96,10 +97,12 @@ def _check_still_mounted(holder: Task, spec: ServiceSpec) -> None:
 def _refusal(spec: ServiceSpec, path: str, change: Wording, holder: Task | None = None) -> FilesAtRisk:
     name = spec.annotations.name
     if holder is not None and shipped_at(path, holder.spec.container.mounts) is not None:
+        # A cache permits more tasks, but no other change.
+        remedy = disposable_writes(spec) if change in (_SECOND_REPLICA, _CANARY) else f"first {READ_ONLY}, and deploy"
         return FilesAtRisk(
             f"service {name} has written to its shipped files at {path}, which " + change + ": to keep the files, "
             f"mount a new named volume there, which receives them (volumes: [NAME:{path}]); "
-            f"if they are disposable, {DISPOSABLE_WRITES}"
+            f"if they are disposable, {remedy}"
         )
     text = f"service {name} has files in its image's VOLUME {path}, which " + change
     return FilesAtRisk(text + f": {remedies(path)}")
@@ -130,7 +133,7 @@ def _harmful_change(tx: Transaction, old: ServiceSpec, new: ServiceSpec, holder:
     if _gains_storage(old, new, path):
         return f"a mount above it does not receive; its target must be exactly {path}"
     has_canary = new.canary.steps and is_new_version(old, new)
-    return "a canary would lack; update it without a canary" if has_canary else ""
+    return _CANARY if has_canary and not _is_cache(new, holder, path) else ""
 
 
 def _has_implicit_volumes(tx: Transaction, holder: Task) -> bool:

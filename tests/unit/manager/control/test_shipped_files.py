@@ -15,7 +15,7 @@ from flota.admin.upgrade.image_volumes import warn_of_kept_writes
 from flota.manager.operations.admission.image_volumes import FilesAtRisk
 from flota.manager.operations.services import services
 from flota.manager.orchestrator.model.tasks import leave_image_volumes_out
-from flota.specs.volumes.shipped_files import keeps_shipped_files
+from flota.specs.volumes.shipped_files import disposable_writes, keeps_shipped_files
 from flota.v1.objects_pb2 import Service, Task
 from tests.unit.manager.control.users import copy, spec
 
@@ -44,11 +44,12 @@ def test_only_a_task_that_runs_alone_gets_a_volume(rest):
         (text(SHIPPED.replace("files:1", "files:2")), ""),
         (text(rest=START_FIRST), ""),
         (text(rest=TWO), "shipped files at /app, which a second replica would lack"),
-        (text(SHIPPED.replace("files:1", "files:2"), CANARY), "a canary would lack"),
+        (text(SHIPPED.replace("files:1", "files:2"), CANARY), "a canary would lack.*lost_after"),
+        (text(SHIPPED.replace("files:1", "files:2"), f"{CANARY} {CACHE}"), ""),
         (text(rest=f"{TWO} {CACHE}"), ""),
         (text(READ_ONLY, TWO), ""),
         (text("type: TYPE_VOLUME source: 'new' target: '/app'"), ""),
-        (text("type: TYPE_BIND source: '/srv' target: '/app'"), "the mount of /srv would hide"),
+        (text("type: TYPE_BIND source: '/srv' target: '/app'"), "the mount of /srv would hide.*disposable, first add `:ro`"),
     ],
 )
 async def test_a_change_that_would_start_without_the_writes_is_refused(swarm, is_written, wanted, refusal):
@@ -60,6 +61,13 @@ async def test_a_change_that_would_start_without_the_writes_is_refused(swarm, is
     await swarm.cluster.put(task)
     with pytest.raises(FilesAtRisk, match=refusal) if refusal and is_written else nullcontext():
         await swarm.do("", services.update_service, "web", spec("web", wanted))
+
+
+@pytest.mark.parametrize(("copies", "is_offered"), [(0, True), (2, False)])
+def test_a_cache_is_offered_only_without_a_copied_volume(copies, is_offered):
+    service = spec("web", text())
+    service.task.container.mounts.add(type="TYPE_VOLUME", source="data", target="/data", volume_copies=copies)
+    assert ("lost_after" in disposable_writes(service)) == is_offered
 
 
 def test_a_command_keeps_its_own_copy_and_has_its_writes_saved():
