@@ -29,7 +29,7 @@ PATHS = {
 EVENTS = RESTART, IMAGE, FILE, VARIABLE, REMOVAL = "restart", "new image", "changed file", "variable", "removal"
 # It prints the files, writes, and prints them again.
 SCRIPT = """
-list() { for file in $(find PATHS -type f ! -name .flota-files); do echo "$1 $file $(cat $file)"; done; }
+list() { for file in $(find PATHS -type f); do echo "$1 $file $(cat $file)"; done; }
 list found
 for path in PATHS; do
     [ -w $path ] || continue

@@ -49,7 +49,10 @@ def test_only_a_task_that_runs_alone_gets_a_volume(rest):
         (text(rest=f"{TWO} {CACHE}"), ""),
         (text(READ_ONLY, TWO), ""),
         (text("type: TYPE_VOLUME source: 'new' target: '/app'"), ""),
-        (text("type: TYPE_BIND source: '/srv' target: '/app'"), "the mount of /srv would hide.*disposable, first add `:ro`"),
+        (
+            text("type: TYPE_BIND source: '/srv' target: '/app'"),
+            "the mount of /srv would hide.*disposable, first add `:ro`",
+        ),
     ],
 )
 async def test_a_change_that_would_start_without_the_writes_is_refused(swarm, is_written, wanted, refusal):

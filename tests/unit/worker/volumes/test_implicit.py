@@ -202,7 +202,10 @@ def test_a_new_version_brings_its_executable_bits_and_removes_its_folders(tmp_pa
     update(data := write(tmp_path / "data", {}), first)
     (write(tmp_path / f"image-{id(second)}", second) / "run").chmod(0o755)
     update(write(data, {"used/upload": "photo"}), second)
-    assert (sorted(os.listdir(data)), read(data)) == ([LIST_FOLDER, "run", "used"], {"run": "1", "used/upload": "photo"})
+    assert (sorted(os.listdir(data)), read(data)) == (
+        [LIST_FOLDER, "run", "used"],
+        {"run": "1", "used/upload": "photo"},
+    )
     assert os.access(data / "run", os.X_OK)
 
 
