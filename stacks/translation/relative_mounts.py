@@ -7,6 +7,7 @@ stacks/orphaned_data.py compares it with the deployed stack.
 import hashlib
 import os
 import re
+import stat
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -26,10 +27,12 @@ from flota.stacks.compose.canonical.mounts import RelativeSource, ResolvedDevice
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Map, SourceLocation, copy, map_of
 from flota.stacks.model import RelativeMount, Stack
+from flota.stacks.orphaned_data import is_shipped
 from flota.stacks.project_files import (
     CONTENT,
     Origin,
     Shipment,
+    entries,
     has_content,
     ignored_data,
     is_configuration,
@@ -47,7 +50,8 @@ _MAX_KEY = 100
 _MAX_SUBFOLDER_TEXT = 2000
 
 
-# The mounts to replace. The value says whether the user has asked for that: only then is a writable folder shipped.
+# The mounts to replace. The value says whether the user has asked for that: only then is a writable folder or
+# a private file shipped.
 type Replaced = Mapping[RelativeMount, bool]
 
 
@@ -97,8 +101,8 @@ def translate_with_files(
             # The nodes do not have the folder, so the deploy refuses it.
             options["device"] = device.written
     asked = {(one.service, one.target): is_asked for one, is_asked in (only or {}).items()}
-    entries = (one for one in _entries(tree) if only is None or (scoped(name, one[0]), one[1]["target"]) in asked)
-    binds = [_bind(*entry, folder, origin) for entry in entries]
+    chosen = (one for one in _entries(tree) if only is None or (scoped(name, one[0]), one[1]["target"]) in asked)
+    binds = [_bind(*entry, folder, origin) for entry in chosen]
     data, filled = _data_folders(binds, origin)
     # Folders within another data folder share its volume, so that all services see the same files.
     keys = _volume_keys({path: one for path, one in data.items() if data.keys().isdisjoint(path.parents)}, tree, name)
@@ -131,6 +135,8 @@ def translate_with_files(
                 f"cannot mount {bind.shown}: the service's nodes lack this folder, and a writable one is not uploaded "
                 "unasked: add :ro if it is only read, or deploy with --ship-files; for data, use a named volume"
             )
+        if not is_asked and not _is_shipped_already(bind, name, storage or DeployedStorage()):
+            _check_not_private(bind, folder, filled)
         if bind.path not in shipments:
             with _blaming(bind.location, bind.shown):
                 shipments[bind.path] = Shipment.of(name, bind.shown, bind.path, frozenset(filled), origin)
@@ -154,6 +160,26 @@ def translate_with_files(
         with _blaming(data[path].location, data[path].shown):
             _add_subfolders(stack, path, binds)
     return stack
+
+
+def _is_shipped_already(bind: _Bind, stack: str, storage: DeployedStorage) -> bool:
+    service, target = scoped(stack, bind.service), normpath(bind.entry["target"])
+    mounts = storage.services[service].mounts if service in storage.services else ()
+    return any(is_shipped(stack, mount) and normpath(mount.target) == target for mount in mounts)
+
+
+def _check_not_private(bind: _Bind, folder: str, excluded: Collection[Path]) -> None:
+    """Raise ComposeError if the copy, whose files everybody may read, would have a private file."""
+    with _blaming(bind.location, bind.shown):
+        # With a strict umask, the whole project has such modes.
+        usual = os.stat(folder).st_mode & (stat.S_IRGRP | stat.S_IROTH)
+        for path, status in entries(bind.path, excluded):
+            if usual & ~status.st_mode:
+                raise ValueError(
+                    f"{os.path.join(bind.shown, path.relative_to(bind.path)).removesuffix('/.')} is private "
+                    f"(mode {stat.S_IMODE(status.st_mode):04o}), and is not uploaded unasked, as every user could "
+                    "read its copy: use secrets:, or deploy with --ship-files"
+                )
 
 
 def _declare(tree: Map, key: str, folder: _Bind, labels: dict[str, str]) -> None:

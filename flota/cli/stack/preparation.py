@@ -44,12 +44,16 @@ async def prepare(
     if stack.relative_mounts and not (shipping or taking_over):
         storage_of = await read_storage(session)
         storage = storage_of(stack.name)
-        if replaced := project_paths.replaced_before(stack, storage):
-            stack = load(replaced=replaced, storage_of=storage_of)
-        paths = project_paths.describe_new(stack, storage, replaced, choice.paths[0])
-        more = await project_paths.to_replace(session, stack, paths)
-        load = partial(load, replaced=more | replaced, storage_of=storage_of)
-        stack = load() if more else stack
+        replaced = project_paths.replaced_before(stack, storage)
+        # A folder that becomes an existing volume ties its service to a node, which may lack the other paths.
+        while True:
+            load = partial(load, replaced=replaced, storage_of=storage_of)
+            stack = load() if replaced else stack
+            paths = project_paths.describe_new(stack, storage, replaced, choice.paths[0])
+            more = await project_paths.to_replace(session, stack, paths)
+            if more.keys() <= replaced.keys():
+                break
+            replaced = more | replaced
     if stack.unbuilt and not taking_over:
         if needed := await needed_builds(session, stack, asks_registries=resolve_image != "never"):
             if not preview:

@@ -5,6 +5,7 @@ A deployed service's mounts are the record of its choice. The leader decides for
 
 import copy
 import os
+import stat
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from pathlib import Path, PurePosixPath
@@ -17,7 +18,7 @@ from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.stacks.compose.loading import project_folder
 from flota.stacks.model import RelativeMount, Stack
 from flota.stacks.orphaned_data import folder_of, is_shipped
-from flota.stacks.project_files import has_content
+from flota.stacks.project_files import entries, has_content
 from flota.terminal.session import Session
 from flota.terminal.stacks.shipping import LocalFolder
 from flota.v1.following_pb2 import DeployedStorage
@@ -60,9 +61,10 @@ def describe_new(
         try:
             path.is_file = path_checks.is_file(source)
             path.must_exist |= any(_dangling_links(Path(source)))
-            path.has_content = has_content(
-                Path(os.path.realpath(source)), LocalFolder(folder), is_written=any(one.writes for one in mounts)
-            )
+            real = Path(os.path.realpath(source))
+            path.has_content = has_content(real, LocalFolder(folder), is_written=any(one.writes for one in mounts))
+            if not path.has_content and path_checks.is_dir(real):
+                path.has_placeholders = any(not stat.S_ISDIR(status.st_mode) for _, status in entries(real))
         except OSError:
             # A database's folder is private. A node can still mount it.
             path.has_content = True

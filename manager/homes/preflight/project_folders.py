@@ -10,9 +10,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from posixpath import normpath
 
-from flota.manager.homes.placement import bind_homes, common_homes
+from flota.manager.homes.placement import bind_homes
 from flota.manager.homes.preflight.forecast import listed
 from flota.manager.homes.preflight.source_survey import Survey, created_by_tasks, is_within, written_parents
+from flota.manager.store import ReadTables
 from flota.specs.access.ownership import STACK
 from flota.specs.features import PROJECT_FOLDERS, release_of, supports
 from flota.specs.messages.command_lines import shell_words
@@ -59,6 +60,20 @@ async def judge(specs: Sequence[ServiceSpec], project: ProjectPaths, survey: Sur
         except _Refused as refusal:
             judgement.verdict.refusals.append(str(refusal))
     return judgement.verdict
+
+
+def judge_for_operator(stack: str, specs: Sequence[ServiceSpec], project: ProjectPaths, tables: ReadTables) -> Verdict:
+    """Decide for a user who may add no bind mount, and learn nothing about the nodes' paths.
+
+    Nothing is replaced if the stack mounts one of these paths, or has data in a node's folder that a volume might hide.
+    """
+    new = {path.source for path in project.paths}
+    if any(home.service.startswith(f"{stack}_") for home in tables.bind_homes):
+        return Verdict()
+    for service in tables.services.by("stack", stack):
+        if claims_of(service).binds.written or any(mount.source in new for mount in _binds(service.spec)):
+            return Verdict()
+    return Verdict([(spec.annotations.name, one.source) for spec in specs for one in _binds(spec) if one.source in new])
 
 
 @dataclass
@@ -111,13 +126,37 @@ class _Judgement:
         nodes = self._nodes_to_ask(spec, path.source)
         answers = await self.survey.ask(nodes, path.source, until_found=not is_global(spec))
         if answers.having:
-            # A global service needs the path on every node. Only the client's own files can be sent to the others.
             is_clients = [node.id for node in answers.having] == [self.project.node_id]
+            if is_clients and not path.has_content and not self.survey.homes_around(path.source):
+                # The folder is empty, and no service has had it. Like a missing one, it must not hide data.
+                if path.has_volume:
+                    return True
+                if path.has_placeholders:
+                    remove = f"first run: flota service rm {shell_words(spec.annotations.name)}"
+                    self._check_keeps_storage(spec, path.source, remove)
+            if await self._lacks_beside_volumes(spec, path.source):
+                if is_clients or path.has_content:
+                    return True
+                raise _Refused(
+                    f"{path.source} is on {listed(answers.having)}, but {spec.annotations.name} has its volumes on "
+                    "another node: copy the folder there, or move the volumes"
+                )
+            # A global service needs the path on every node. Only the client's own files can be sent to the others.
             is_copy = path.has_content and not _writes(spec, path.source)
             return is_global(spec) and bool(answers.lacking) and (is_clients or is_copy)
         if silent := answers.silent if nodes else self.survey.nodes_of(spec, ready=False):
             raise _unanswered(path.source, silent)
         return True
+
+    async def _lacks_beside_volumes(self, spec: ServiceSpec, source: str) -> bool:
+        """Whether the service's volumes keep it on nodes that lack the path."""
+        nodes = self.survey.nodes_of(spec)
+        if len(with_volumes := self.survey.with_volumes(spec, nodes)) == len(nodes):
+            return False
+        answers = await self.survey.ask(with_volumes, source, until_found=True)
+        if answers.silent and not answers.having:
+            raise _unanswered(source, answers.silent)
+        return bool(answers.lacking) and not answers.having
 
     async def _check_never_had(self, source: str, specs: Sequence[ServiceSpec]) -> None:
         """Raise _Refused if an empty folder or volume would take the place of a path that a service has had."""
@@ -154,9 +193,9 @@ class _Judgement:
         """Return the service's nodes that have its volumes, its other bind sources, and the folders above `source`."""
         tables, nodes = self.survey.tables, self.survey.nodes_of(spec)
         places: list[set[str]] = []
-        for mount in common_homes.fixed_volumes(spec, tables):
-            homes = {home.node_id for home in tables.volume_homes.by("name", mount.source)}
-            places.append(homes or {node.id for node in tables.nodes.by("volume", mount.source)})
+        every = list(tables.nodes)
+        if len(with_volumes := self.survey.with_volumes(spec, every)) < len(every):
+            places.append({node.id for node in with_volumes})
         parents = {other for other in self.users if is_within(source, other)}
         for other in sorted((required_sources(spec.task.container.mounts) | parents) - {source}):
             home = bind_homes.stored_home(spec.annotations.name, other, tables)
@@ -185,18 +224,22 @@ class _Judgement:
             why = "is named like a file" if is_file else "is behind a dangling link or has create_host_path: false"
             raise _Refused(f"{source} does not exist on {node_name(node)}, and {why}: create it, or correct the path")
         for spec in specs:
-            targets = {normpath(mount.target) for mount in _binds(spec) if mount.source == source}
-            deployed = self.survey.tables.services.by_name(spec.annotations.name)
-            for old in claims_of(deployed).written.mounts if deployed is not None else ():
-                if normpath(old.target) in targets:
-                    raise _Refused(
-                        f"{old.target} of {spec.annotations.name} would change from {old.source} to the new, empty "
-                        f"folder {source}: move the data there; to start without it, {mkdir}"
-                    )
+            self._check_keeps_storage(spec, source, mkdir)
         if not supports(node, PROJECT_FOLDERS):
             release = release_of(PROJECT_FOLDERS.level)
             raise _Refused(f"{source} does not exist, and a node creates it only from flota {release} on: {mkdir}")
         return True
+
+    def _check_keeps_storage(self, spec: ServiceSpec, source: str, remedy: str) -> None:
+        """Raise _Refused if the empty folder would take the place of storage that the deployed service writes to."""
+        targets = {normpath(mount.target) for mount in _binds(spec) if mount.source == source}
+        deployed = self.survey.tables.services.by_name(spec.annotations.name)
+        for old in claims_of(deployed).written.mounts if deployed is not None else ():
+            if normpath(old.target) in targets:
+                raise _Refused(
+                    f"{old.target} of {spec.annotations.name} would change from {old.source} to the new, empty "
+                    f"folder {source}: move the data there; to start without it, {remedy}"
+                )
 
 
 def _check_unshared(path: ProjectPaths.Path, lacking: Sequence[ServiceSpec], others: Sequence[ServiceSpec]) -> None:

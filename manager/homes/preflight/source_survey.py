@@ -6,6 +6,7 @@ from itertools import batched
 from pathlib import PurePosixPath
 
 from flota.manager.eligibility.eligibility import eligible_nodes
+from flota.manager.homes.placement import common_homes
 from flota.manager.homes.preflight.bind_sources import MAX_NODES, Answers, CheckTask, ask
 from flota.manager.store import ReadTables
 from flota.specs.volumes.claims import claims_of
@@ -29,6 +30,15 @@ class Survey:
     def nodes_of(self, spec: ServiceSpec, *, ready: bool = True) -> list[Node]:
         """The ready nodes that may run the service, or those that are not ready."""
         return list(eligible_nodes(spec, (node for node in self.tables.nodes if _is_ready(node) == ready), self.tables))
+
+    def with_volumes(self, spec: ServiceSpec, nodes: Sequence[Node]) -> list[Node]:
+        """Those of the nodes that have the service's existing volumes. Its tasks start on no other."""
+        kept = list(nodes)
+        for mount in common_homes.fixed_volumes(spec, self.tables):
+            homes = {home.node_id for home in self.tables.volume_homes.by("name", mount.source)}
+            if ids := homes or {node.id for node in self.tables.nodes.by("volume", mount.source)}:
+                kept = [node for node in kept if node.id in ids]
+        return kept
 
     async def ask(self, nodes: Sequence[Node], source: str, *, until_found: bool = False) -> Answers:
         """Ask the nodes for a path. With `until_found`, the answers may end with the first nodes that have it."""

@@ -355,6 +355,7 @@ class ProjectPaths(_message.Message):
         IS_FILE_FIELD_NUMBER: _builtins.int
         HAS_VOLUME_FIELD_NUMBER: _builtins.int
         MUST_EXIST_FIELD_NUMBER: _builtins.int
+        HAS_PLACEHOLDERS_FIELD_NUMBER: _builtins.int
         source: _builtins.str
         """As in the mounts: absolute."""
         has_content: _builtins.bool
@@ -364,6 +365,8 @@ class ProjectPaths(_message.Message):
         """A volume exists that has replaced this folder."""
         must_exist: _builtins.bool
         """It must not be created: it has `create_host_path: false`, or leads through a dangling link."""
+        has_placeholders: _builtins.bool
+        """The client's folder has only placeholders, such as .gitkeep. A clone has made it, and not the user."""
         def __init__(
             self,
             *,
@@ -372,10 +375,11 @@ class ProjectPaths(_message.Message):
             is_file: _builtins.bool = ...,
             has_volume: _builtins.bool = ...,
             must_exist: _builtins.bool = ...,
+            has_placeholders: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["has_content", b"has_content", "has_volume", b"has_volume", "is_file", b"is_file", "must_exist", b"must_exist", "source", b"source"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["has_content", b"has_content", "has_placeholders", b"has_placeholders", "has_volume", b"has_volume", "is_file", b"is_file", "must_exist", b"must_exist", "source", b"source"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

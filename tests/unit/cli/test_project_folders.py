@@ -178,6 +178,49 @@ def test_the_volume_of_a_removed_stack_is_used(site):
     assert (site.kinds(db="./data:/data, ./data/part:/part"), site.created) == ([VOLUME] * 2, [])
 
 
+@pytest.mark.parametrize(("file", "kind"), [("data/.gitkeep", VOLUME), ("data/rows", BIND)])
+def test_an_empty_folder_does_not_hide_the_volume_of_a_removed_stack(site, file, kind):
+    site.change("w1", lambda node: node.description.volumes.add(name="shop_data"))
+    site.put(file)
+    assert site.kinds(db="./data:/data") == [kind]
+
+
+@pytest.mark.parametrize(("hostname", "kind"), [("w1", SHIPPED), ("m1", BIND)])
+def test_files_are_shipped_if_the_node_with_the_volume_lacks_them(site, hostname, kind):
+    site.change(hostname, lambda node: node.description.volumes.add(name="shop_data"))
+    assert site.kinds(db="./data:/data, ./conf:/conf:ro", web="./conf:/conf:ro") == [VOLUME, kind, BIND]
+
+
+def test_a_third_nodes_folder_is_not_replaced_for_a_volume(site, remote):
+    site.change("m1", lambda node: node.description.volumes.add(name="shop_data"))
+    site.put("uploads/photo", "w1")
+    assert "has its volumes on another node" in site.refusal(db="./data:/data, ./uploads:/uploads")
+
+
+def test_a_folder_that_a_service_has_had_goes_before_a_volume(site):
+    site.kinds(db="./data:/data")
+    site.remove()
+    site.change("w1", lambda node: node.description.volumes.add(name="shop_data"))
+    assert site.kinds(db="./data:/data") == [BIND]
+
+
+@pytest.mark.parametrize("mount", ["./keys:/keys:ro", "./keys/id:/id", ".:/app:ro"])
+def test_a_private_file_is_uploaded_only_when_asked_and_then_again(site, mount):
+    site.put("keys/id")
+    site.project.chmod(0o755)
+    (site.project / "keys/id").chmod(0o600)
+    assert "./keys/id is private (mode 0600)" in site.refusal(db=f"'{mount}'; {ON_W1}")
+    assert site.kinds("-d", "--ship-files", db=f"'{mount}'; {ON_W1}") == [SHIPPED]
+    assert "Nothing changed" in site.deploy(db=f"'{mount}'; {ON_W1}").out
+
+
+def test_a_private_file_is_mounted_on_its_node_and_shipped_from_a_private_project(site):
+    (site.project / "conf/site.conf").chmod(0o600)
+    assert site.kinds(db="./conf:/conf:ro") == [BIND]
+    site.project.chmod(0o700)
+    assert site.kinds(other=f"./conf:/conf:ro; {ON_W1}") == [SHIPPED]
+
+
 def test_services_that_cannot_share_a_folder_are_refused(site):
     assert "would not share" in site.refusal(db="./conf:/conf", reader=f"./conf:/conf:ro; {ON_W1}")
     assert site.kinds(db="./conf:/conf:ro", reader=f"./conf:/conf:ro; {ON_W1}") == [BIND, SHIPPED]
@@ -190,6 +233,19 @@ def test_a_project_that_has_moved_gets_no_empty_folder(site):
     message = site.refusal(db="./data:/data")
     assert "would change from" in message
     follow(message)
+    assert site.kinds(db="./data:/data") == [BIND]
+
+
+@pytest.mark.parametrize("remedy", ["move", "remove"])
+def test_the_placeholder_of_a_new_clone_does_not_replace_data(site, remedy):
+    site.kinds(db="./data:/data")
+    site.project = site.top / "clone"
+    site.put("data/.gitkeep")
+    (command,) = re.findall(r"flota (service rm \w+)", site.refusal(db="./data:/data"))
+    if remedy == "move":
+        site.put("data/rows")
+    else:
+        assert site.flota(*command.split()).status == 0
     assert site.kinds(db="./data:/data") == [BIND]
 
 
@@ -232,15 +288,31 @@ async def test_a_leader_of_the_former_release_keeps_bind_mounts():
     assert await to_replace(session, Stack("shop"), ProjectPaths()) == {}
 
 
-def test_an_operator_learns_no_path_and_creates_none(site, remote, monkeypatch):
+def become_operator(site, monkeypatch):
     role, cluster = UserRole.USER_ROLE_OPERATOR, copy.deepcopy(site.store.cluster)
     cluster.users["ben"].CopyFrom(User(name="ben", serial="1", role=role, stacks=["shop"]))
     site.daemon.run(site.daemon.cluster.put(cluster))
     ben = Caller(CALLER_USER, user="ben", serial="1", user_role=role, stacks=frozenset(["shop"]))
     monkeypatch.setattr("flota.rpc.interceptor.LOCAL", ben)
-    for mount in ("./data:/data", "./conf:/conf:ro", f"{site.top}/nas:/nas"):
-        assert "a bind mount" in site.refusal("-q", db=mount)
-    assert site.asked == []
+
+
+def test_an_operator_gets_a_volume_and_learns_no_path(site, remote, monkeypatch):
+    become_operator(site, monkeypatch)
+    assert "a bind mount" in site.refusal("-q", db=f"{site.top}/nas:/nas")
+    assert (site.kinds(db="./data:/data"), site.asked, site.created) == ([VOLUME], [], [])
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_an_operator_gets_no_volume_in_place_of_a_nodes_folder(site, request, monkeypatch, is_removed):
+    if is_removed:
+        site.kinds(db="./data:/data")
+        site.remove()
+    else:
+        site.kinds(db="./conf:/conf:ro")
+    become_operator(site, monkeypatch)
+    request.getfixturevalue("remote")
+    services = {"db": "./data:/data"} if is_removed else {"db": "./conf:/conf:ro", "web": "./conf:/conf:ro"}
+    assert "a bind mount" in site.refusal("-q", **services)
 
 
 def test_missing_absolute_sources_are_refused_with_one_command(site):
