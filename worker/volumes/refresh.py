@@ -4,7 +4,8 @@
 
 As with `git pull`, the files that a task has added stay. So do its changes to a file that is the same in the new image,
 unless SETTINGS has changed: an entrypoint may have filled in a variable or a secret. Before a changed file is replaced,
-it is moved into the directory ASIDE. Only files with the content of an image are ever deleted.
+it is moved into the directory ASIDE. Only files whose content came from an image are ever deleted. A new mode or owner
+in the image reaches the volume's file or directory, and leaves its content alone.
 
 The volume has the list of the image's files, so that it moves with them. While files are replaced, the list has the
 digests of both versions. An interrupted run is therefore completed by the next one, with any image.
@@ -25,7 +26,7 @@ from typing import NamedTuple
 from flota.base.files.complete_io import raise_if_disk_error
 from flota.base.files.descriptors import Closing
 from flota.worker.files.chroot import enter
-from flota.worker.images.layers.attributes import copy_attributes
+from flota.worker.images.layers.attributes import chown, copy_attributes
 from flota.worker.volumes.copy_up import LIST_FOLDER, copy_file
 from flota.worker.volumes.transfer.system import sync_file_system
 
@@ -35,7 +36,7 @@ SHIPPED_FILE, SHIPPED_FOLDER = "shipped file ", "shipped folder "
 _MAX_LIST_SIZE = 64 << 20
 _FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-# Among an entry's digests while its file is being replaced.
+# Among an entry's digests while its file is being replaced, and in place of attributes while those are.
 _UNSETTLED = "?"
 
 
@@ -55,6 +56,13 @@ class Entry(NamedTuple):
     digests: list[str]
     size: int
     mtime_ns: int
+    # A task wrote the same content before an image had it, so the file is still the task's.
+    is_own: bool = False
+
+    @property
+    def replaceable(self) -> list[str]:
+        """The digests of the contents that may be deleted."""
+        return [] if self.is_own else self.digests
 
 
 class Listing(NamedTuple):
@@ -63,6 +71,8 @@ class Listing(NamedTuple):
     image_id: str
     settings: str
     files: dict[str, Entry]
+    # The mode and owner that the image gives each file and directory.
+    attributes: dict[str, str]
 
 
 def has_listing(top: str | os.PathLike[str]) -> bool:
@@ -82,10 +92,13 @@ def read_listing(top: str | os.PathLike[str]) -> Listing:
                 Closing(os.open(os.path.join(top, LIST_FOLDER), _DIRECTORY)) as folder,
                 open(os.open(os.path.basename(LIST), _FILE, dir_fd=folder), "rb") as file,
             ):
-                image_id, settings, files = json.loads(file.read(_MAX_LIST_SIZE))
-            entries = {name: Entry(list(one), int(size), int(time)) for name, (one, size, time) in files.items()}
-            return Listing(image_id, settings, entries)
-    return Listing("", "", {})
+                image_id, settings, files, attributes = json.loads(file.read(_MAX_LIST_SIZE))
+            entries = {
+                name: Entry(list(digests), int(size), int(time), bool(is_own))
+                for name, (digests, size, time, is_own) in files.items()
+            }
+            return Listing(image_id, settings, entries, dict(attributes))
+    return Listing("", "", {}, {})
 
 
 def _write_listing(listing: Listing) -> None:
@@ -198,10 +211,21 @@ def _remove(path: str, is_kept: Callable[[str], bool]) -> None:
         os.rmdir(parent)
 
 
-def _digests(path: str, status: os.stat_result, content: int) -> list[str]:
-    """Return an image's `Entry.digests`. As in git, a file changes with its executable bit."""
-    is_executable = stat.S_ISREG(status.st_mode) and status.st_mode & stat.S_IXUSR
-    return [_digest(path, status, content), *["executable"] * bool(is_executable)]
+def _attributes(status: os.stat_result) -> str:
+    return f"{status.st_mode:o} {status.st_uid}:{status.st_gid}"
+
+
+def _give_attributes(path: str, content: int, wanted: os.stat_result) -> None:
+    """Give a file the image's mode and owner, unless a task has deleted it or changed its type."""
+    if (status := _status(path)) is None or stat.S_IFMT(status.st_mode) != stat.S_IFMT(wanted.st_mode):
+        return
+    if stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode):
+        with Closing(os.open(path, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=content)) as source:
+            copy_attributes(source, path)
+        return
+    chown(path, wanted.st_uid, wanted.st_gid)
+    if not stat.S_ISLNK(status.st_mode):
+        os.chmod(path, stat.S_IMODE(wanted.st_mode))
 
 
 def _put(path: str, content: int, known: Sequence[str], wanted: str) -> None:
@@ -232,6 +256,9 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
 
     old = read_listing(".")
     found = {path: status for path, status in _walk(content) if mode is Mode.NOTE or is_free(path)}
+    if found:
+        # An empty root is only the mount point that stands for files which the image no longer has.
+        found["."] = os.fstat(content)
     if mode is Mode.ADD_PROGRAMS:
         found = {
             path: status
@@ -239,12 +266,13 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
             if _is_new_program(path, status, old) or (image_id.startswith(SHIPPED_FILE) and _status(path) is None)
         }
     new = {
-        path: Entry(_digests(path, status, content), status.st_size, status.st_mtime_ns)
+        path: Entry([_digest(path, status, content)], status.st_size, status.st_mtime_ns)
         for path, status in found.items()
         if not stat.S_ISDIR(status.st_mode)
     }
+    attributes = {path: _attributes(status) for path, status in found.items()}
     if mode is Mode.NOTE:
-        _write_listing(Listing(image_id, settings, new))
+        _write_listing(Listing(image_id, settings, new, attributes))
         return
     stale = [
         path
@@ -253,21 +281,32 @@ def refresh(mode: Mode, content: int, image_id: str, settings: str, mount_points
         or old.files[path].digests != entry.digests
         or (settings != old.settings and _present(path) != entry.digests[0])
     ]
-    known = {path: old.files[path].digests if path in old.files else [] for path in stale}
+    known = {path: old.files[path].replaceable if path in old.files else [] for path in stale}
+    for path in stale:
+        # An empty volume is filled with the image's files before they are listed. They keep their times.
+        if (wanted := new[path].digests[0]) not in known[path] and _present(path) == wanted:
+            new[path] = new[path]._replace(is_own=os.lstat(path).st_mtime_ns != new[path].mtime_ns)
+    # A directory that no image has had is the task's.
+    altered = [path for path, one in attributes.items() if old.attributes.get(path, "" if path in new else one) != one]
     gone = [path for path in old.files if path not in new and is_free(path)] if mode is Mode.REPLACE else []
     unsettled = {path: new[path]._replace(digests=[*{*known[path], *new[path].digests, _UNSETTLED}]) for path in stale}
     unsettled |= {path: old.files[path]._replace(digests=[*{*old.files[path].digests, _UNSETTLED}]) for path in gone}
-    if unsettled:
-        _write_listing(Listing("", old.settings, old.files | unsettled))
+    if unsettled or altered:
+        _write_listing(
+            Listing("", old.settings, old.files | unsettled, old.attributes | dict.fromkeys(altered, _UNSETTLED))
+        )
     for path in gone:
-        if _present(path) in old.files[path].digests:
+        if _present(path) in old.files[path].replaceable:
             _remove(path, lambda folder: folder in found or not is_free(folder))
     put = _overwrite if image_id.startswith(SHIPPED_FILE) else _put
     for path in stale:
         put(path, content, known[path], new[path].digests[0])
     if mode is Mode.REPLACE:
-        hidden = {path: entry for path, entry in old.files.items() if not is_free(path)}
-        _finish(content, found, Listing(image_id, settings, new | hidden), old, stale)
+        for path in altered:
+            _give_attributes(path, content, found[path])
+        new |= {path: entry for path, entry in old.files.items() if not is_free(path)}
+        attributes |= {path: one for path, one in old.attributes.items() if not is_free(path)}
+        _finish(content, found, Listing(image_id, settings, new, attributes), old, stale)
 
 
 def _is_new_program(path: str, status: os.stat_result, old: Listing) -> bool:
@@ -287,10 +326,8 @@ def _finish(content: int, found: dict[str, os.stat_result], new: Listing, old: L
         # As in git, a replaced file is new also after a rollback. Caches of code and templates compare its time.
         os.utime(path, follow_symlinks=False)
         status = os.lstat(path)
-        if stat.S_ISREG(status.st_mode) and (status.st_mode ^ found[path].st_mode) & stat.S_IXUSR:
-            os.chmod(path, stat.S_IMODE(found[path].st_mode))
         files[path] = files[path]._replace(size=status.st_size, mtime_ns=status.st_mtime_ns)
-    if stale:
+    if stale or new.attributes != old.attributes:
         with Closing(os.open(".", _DIRECTORY)) as top:
             sync_file_system(top)
     _write_listing(new._replace(files=files))
