@@ -18,7 +18,7 @@ from flota.manager.controllers.stacks.writes import write
 from flota.manager.operations import Operation
 from flota.manager.operations.admission.admission import Stage, admit_in_steps
 from flota.manager.operations.admission.change import Change, changes_in
-from flota.manager.operations.admission.image_volumes import keep_digest, keep_one_replica, kept_by_rollback
+from flota.manager.operations.admission.image_volumes import keep_one_replica, kept_by_rollback
 from flota.manager.operations.admission.proposal import Files, Intent, Origin, Proposal, ShownInPlan
 from flota.manager.operations.rules import check_network, check_service
 from flota.manager.store import Reader, Store, Transaction
@@ -175,12 +175,6 @@ class _Planner:
         refusal = await self._admit_files()
         self.warnings += await asyncio.to_thread(settle_profiles, self.stack, self.state)
         self.warnings += await asyncio.to_thread(withhold, self.stack, self.state)
-        for spec in self.stack.services:
-            if (
-                service := self.state.services.get(spec.annotations.name)
-            ) is not None and "@" in spec.task.container.image:
-                self.warnings += keep_digest(self.store, service, spec)
-                await asyncio.sleep(0)
         resolution = await rotations.resolve_external(self.store, self._caller, self.stack, self.state)
         rules = partial(plan, prune=prunes, since=since, undoes_additions=since is not None and since.undoes_drift)
         made = await self._plan(rules, replace(self.state, converts_to_jobs=True), resolution)
@@ -288,7 +282,8 @@ class _Planner:
         past = revisions(self.store, self.stack.name)
         last = await asyncio.to_thread(LastRevisions.before, self.stack, self.state, past)
         files = Files(self.stack, self.state, past, last)
-        return await _shown_refusal(Stage.FILES, Proposal(self.tx, self.op, Origin(Intent.DEPLOY), files=files))
+        proposal = Proposal(self.tx, self.op, Origin(Intent.DEPLOY), files=files, warnings=self.warnings)
+        return await _shown_refusal(Stage.FILES, proposal)
 
     async def _admit_plan(self, made: DeployPlan, intent: Intent) -> str:
         changes, lost = await asyncio.to_thread(_services_in, made, self.state)

@@ -55,6 +55,7 @@ RULES = (
     Rule(FILES,   files.applied_keys,                      DEPLOY),
     Rule(FILES,   storage.external_volumes,                DEPLOY),
     Rule(FILES,   storage.bind_sources,                    DEPLOY),
+    Rule(FILES,   storage.moved_tags,                      DEPLOY),
 
     Rule(PLAN,    services.built_images_exist,                                           OF_STACK),
     Rule(PLAN,    storage.pruned_files,                    DEPLOY),
@@ -67,6 +68,7 @@ RULES = (
 
     Rule(REQUEST, services.autoscaled_count,   USER_EDIT          | DOCKER),
     Rule(REQUEST, storage.pruned_files,                             DOCKER),
+    Rule(REQUEST, storage.moved_tags,                               DOCKER),
 
     Rule(SPEC,    services.built_images_exist,                                           OF_SERVICE),
     Rule(SPEC,    services.size,               EDIT      | DEPLOY | DOCKER | MIGRATION | GATED),

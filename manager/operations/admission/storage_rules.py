@@ -1,6 +1,7 @@
 """The admission rules that keep a change from losing, splitting or corrupting data."""
 
 import asyncio
+from collections.abc import Iterator
 
 from flota.manager.access.permissions import is_admin
 from flota.manager.homes.placement import shared_volumes
@@ -13,6 +14,7 @@ from flota.manager.operations.admission.image_volumes import (
     check_may_prune,
     check_may_renew,
     check_may_scale,
+    keep_digest,
 )
 from flota.manager.operations.admission.left_volumes import check_deploy
 from flota.manager.operations.admission.proposal import (
@@ -167,6 +169,18 @@ async def possible_failovers(proposal: Proposal) -> None:
 def volume_options(proposal: Proposal, before: Service | None, after: Service) -> None:
     if before is not None:
         check_volume_options(proposal.tx, after.spec, before)
+
+
+def moved_tags(proposal: Proposal) -> Iterator[None]:
+    """Keep the running digest in a deploy's spec, with a warning, where `kept_files` would refuse its moved tag."""
+    if (files := proposal.files) is None:
+        pairs = [(before, after.spec) for before, after in proposal.changes if after is not None]
+    else:
+        pairs = [(files.state.services.get(spec.annotations.name), spec) for spec in files.stack.services]
+    for before, spec in pairs:
+        if before is not None and "@" in spec.task.container.image:
+            proposal.warnings.extend(keep_digest(proposal.tx, before, spec))
+            yield
 
 
 @each_written
