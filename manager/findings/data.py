@@ -10,6 +10,7 @@ from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
 from flota.manager.operations.admission.change import Change
 from flota.manager.operations.admission.image_volumes import paths_with_own_files
+from flota.manager.operations.updates.rollback_volumes import left_by_renewal
 from flota.manager.store import ReadTables
 from flota.specs.access.passwords import hidden
 from flota.specs.constraints import placement_selects
@@ -51,18 +52,19 @@ def ended_files(tables: ReadTables, change: Change) -> Iterator[Finding]:
 def restored_files(tables: ReadTables, before: Service, after: Service) -> Iterator[Finding]:
     """Describe the changed files that the next task gets back, and the implicit volumes that it leaves."""
     old, new = before.spec.task.container, after.spec.task.container
+    yield from (Finding(text, key="volumes") for text in left_by_renewal(before, after))
     if (holder := image_volumes.holder_of(before, tables) if after.implicit_volumes else None) is None:
         return
     for path, name in sorted(after.implicit_volumes.items()):
         was_shipped, shipped = shipped_at(path, old.mounts), shipped_at(path, new.mounts)
         has_new_files = shipped != was_shipped or (shipped is None and old.image != new.image)
-        is_seeded = shipped is not None or path in holder.status.container.seeded_volumes
+        is_edited = path in holder.status.container.edited_volumes
         if is_given_up(path, new.mounts):
             if not is_given_up(path, old.mounts):
                 yield Finding(
                     f"new tasks start without its files in {path}, which stay in volume {name}", key="volumes"
                 )
-        elif is_seeded and (has_new_files or (old.env, old.secrets) != (new.env, new.secrets)):
+        elif is_edited and (has_new_files or (old.env, old.secrets) != (new.env, new.secrets)):
             files = "files of the image" if shipped is None else "shipped files"
             text = f"{files} that its task has changed in {path} may be restored; they are kept in {name}.replaced-TIME"
             if mount_at(path, new.mounts) is None or was_shipped is None:

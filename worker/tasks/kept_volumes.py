@@ -1,7 +1,7 @@
 """Takes over the directories of a task's VOLUMEs and shipped files, and reports which of them hold files."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
 from flota.base.background import cancel, wait_at_most
@@ -45,8 +45,9 @@ class KeptVolumes:
             former = await self._files.carry_over(task, path, former)
             if is_receiving := former != directory:
                 await self._files.fill_volume(directory, former)
-            if left.makes_volumes and (is_receiving or mount_at(path, task.spec.container.mounts) is None):
-                await self._files.update_image_files(task, prepared.image_id, path, directory)
+            is_updated = left.makes_volumes and (is_receiving or mount_at(path, task.spec.container.mounts) is None)
+            if is_updated and (aside := await self._files.update_image_files(task, prepared.image_id, path, directory)):
+                self._status.observe_replaced_files(path, aside)
         await self._check(dict(prepared.kept_volumes), prepared.image_id)
 
     @asynccontextmanager
@@ -66,12 +67,21 @@ class KeptVolumes:
         if self._status.current.container.kept_volumes:
             await wait_at_most(_LAST_CHECK_TIMEOUT, self._check_again())
 
-    async def remove_unwritten(self, prepared: PreparedTask | None) -> None:
-        """Delete the implicit volumes that no task has written to, and that none uses. The container is removed."""
+    def directories(self, prepared: PreparedTask | None) -> set[tuple[str, str]]:
+        """Return the directories that the task has, or may take over, each after its path."""
+        own = self._status.current.container.kept_volumes or (prepared or PreparedTask()).kept_volumes
+        return {*own.items(), *self._task().inherited_volumes.directories.items()}
+
+    async def remove_unwritten(self, prepared: PreparedTask | None, of_others: Callable[[], Collection[str]]) -> None:
+        """Delete the unwritten implicit volumes of a deleted task, unless they are among those `of_others`.
+
+        Such a volume may have empty files and directories, so it stays while a task could pass it on.
+        """
         task, status = self._task(), self._status.current.container
         held = {*status.held_volumes, *task.inherited_volumes.held}
-        for path, directory in (status.kept_volumes or (prepared or PreparedTask()).kept_volumes).items():
-            if directory.startswith(NAMED) and path not in held and mount_at(path, task.spec.container.mounts) is None:
+        for path, directory in sorted(self.directories(prepared)):
+            is_implicit = directory.startswith(NAMED) and mount_at(path, task.spec.container.mounts) is None
+            if is_implicit and path not in held and directory not in of_others():
                 await self._files.remove_if_unwritten(directory)
 
     def _has_unmounted(self, prepared: PreparedTask) -> bool:
@@ -133,15 +143,19 @@ class KeptVolumes:
         inherited = (path for path in left.held if left.directories.get(path) == kept.get(path))
         written = {path for path in (*status.held_volumes, *inherited) if kept.get(path, "").startswith(NAMED)}
 
-        def search() -> tuple[list[str], list[str]]:
+        def search() -> tuple[list[str], list[str], list[str]]:
             # A mounted volume is not searched, as it may be on a server that hangs.
             own = [path for path in sorted(kept) if not mount_at(path, mounts)]
             # The writes to a task's own copy reach the volume only when the task ends.
             copies = (index for index, one in enumerate(mounts) if is_shipped(one) and target_of(one) in own)
-            written.update(target_of(mounts[index]) for index in copies if self._files.has_written(task.id, index))
+            in_copies = {target_of(mounts[index]) for index in copies if self._files.has_written(task.id, index)}
+            written.update(in_copies)
             empty = [path for path in own if path not in written and not self._files.holds_files(kept[path])]
-            return sorted(kept.keys() - empty), [path for path in own if self._files.has_image_files(kept[path])]
+            seeded = [path for path in own if self._files.has_image_files(kept[path])]
+            known = {*status.edited_volumes, *in_copies}
+            edited = [one for one in seeded if one in known or (one not in empty and self._files.has_edits(kept[one]))]
+            return sorted(kept.keys() - empty), seeded, edited
 
         if kept:
-            held, seeded = await asyncio.to_thread(search)
-            self._status.observe_volumes(kept, held, image_id, seeded)
+            held, seeded, edited = await asyncio.to_thread(search)
+            self._status.observe_volumes(kept, held, image_id, seeded, edited)

@@ -64,6 +64,7 @@ class Tasks:
             observed=self._observed,
             record_ending=self._record_ending,
             predecessor=self._predecessor,
+            kept_directories=lambda: {one for other in self._controllers.values() for one in other.kept_directories},
             recorded=journal.written,
             sync_status=journal.sync,
         )

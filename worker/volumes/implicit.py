@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from flota.base.background import in_thread, to_the_end
 from flota.base.files.durable_files import sync_directory
@@ -25,7 +25,7 @@ from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.execution import processes
 from flota.worker.runtime.security.user_namespace import UserNamespace
-from flota.worker.volumes.refresh import ASIDE, LIST, NEW, Mode, has_listing, read_listing
+from flota.worker.volumes.refresh import ASIDE, LIST, NEW, Entry, Mode, has_listing, read_listing
 from flota.worker.volumes.store import Volume, Volumes
 
 _REFRESH = "flota.worker.volumes.refresh"
@@ -48,9 +48,7 @@ def has_writes(data: Path) -> bool:
             subfolders[:] = [name for name in subfolders if not (files and name == "__pycache__")]
             for path in (os.path.relpath(f"{folder}/{name}", data) for name in names):
                 with suppress(FileNotFoundError):
-                    status, known = os.lstat(data / path), files.get(path)
-                    is_known = known is not None and known[1:] == (status.st_size, status.st_mtime_ns)
-                    if status.st_size and not is_known and path not in (LIST, NEW):
+                    if _is_written(data / path, files.get(path)) and path not in (LIST, NEW):
                         return True
     except OSError as error:
         # A program can nest folders deeper than a path reaches. They may hold files.
@@ -58,6 +56,27 @@ def has_writes(data: Path) -> bool:
             return True
         raise
     return False
+
+
+def has_edits(data: Path) -> bool:
+    """Whether a task has written to a file of the image. Blocks. Raises OSError."""
+    files = read_listing(data).files
+    folders = set(map(os.path.dirname, files))
+    folders |= {str(above) for folder in folders for above in PurePosixPath(folder).parents}
+    for folder, subfolders, names in walk(data):
+        above = os.path.relpath(folder, data)
+        subfolders[:] = [name for name in subfolders if os.path.normpath(f"{above}/{name}") in folders]
+        for path in (os.path.normpath(f"{above}/{name}") for name in names):
+            with suppress(FileNotFoundError):
+                if path in files and _is_written(data / path, files[path]):
+                    return True
+    return False
+
+
+def _is_written(file: Path, known: Entry | None) -> bool:
+    status = os.lstat(file)
+    is_known = known is not None and (known.size, known.mtime_ns) == (status.st_size, status.st_mtime_ns)
+    return bool(status.st_size) and not is_known
 
 
 def settings_of(task: Task) -> str:
@@ -87,13 +106,16 @@ async def refresh(
         raise ContainerError(f"the image's files in {data} could not be updated: {done.output}")
 
 
-async def keep_replaced_files(volumes: Volumes, name: str) -> None:
-    """Make a volume of the files that a refresh has set aside. They stay where they are until then. Raises OSError."""
+async def keep_replaced_files(volumes: Volumes, name: str) -> str:
+    """Make a volume of the files that a refresh has set aside, and return its name; empty if there are none.
 
-    def move() -> None:
+    They stay where they are until then. Raises OSError.
+    """
+
+    def move() -> str:
         aside = volumes.mountpoint(name) / ASIDE
         if not exists(aside) or not stat.S_ISDIR(aside.lstat().st_mode) or (volume := volumes.get(name)) is None:
-            return
+            return ""
         now = datetime.now(UTC)
         kept = f"{name}.replaced-{now:%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
         labels = {key: value for key, value in volume.labels.items() if key == STACK} | {SINGLE_FILES: ""}
@@ -102,8 +124,9 @@ async def keep_replaced_files(volumes: Volumes, name: str) -> None:
         aside.rename(volumes.mountpoint(kept))
         sync_directory(volumes.directory / kept)
         volumes.changed()
+        return kept
 
-    await to_the_end(asyncio.to_thread(move))
+    return await to_the_end(asyncio.to_thread(move))
 
 
 def can_rename(data: Path, volumes: Volumes) -> bool:

@@ -1,6 +1,6 @@
 """Removes the volumes and generated secrets that a removed stack has left. The leader decides which they are."""
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 import grpc
 
@@ -29,12 +29,15 @@ def may_leave_files(service: Service) -> bool:
     return bool(service.implicit_volumes) or any(mount.type == Mount.TYPE_IMAGE for mount in mounts)
 
 
-async def name_left_files(session: Session, stack: str, tasks: Iterable[Task], reporter: Reporter) -> None:
+async def name_left_files(session: Session, stack: str, tasks: Sequence[Task], reporter: Reporter) -> None:
     """Name the volumes with such files, which the removal's findings lack. `tasks` are from before the removal.
 
-    The implicit volumes that those use have a finding, or are unwritten and about to be deleted.
+    The implicit volumes that those use have a finding. The unwritten ones are about to be deleted.
     """
     used = {one for task in tasks if is_wanted(task) for one in task.status.container.kept_volumes.values()}
+    reports = [task.status.container for task in tasks]
+    written = {one.kept_volumes.get(path) for one in reports for path in one.held_volumes}
+    used |= {volume for one in reports for volume in one.kept_volumes.values()} - written
     try:
         volumes = (await planned(session, stack)).volumes
     except grpc.aio.AioRpcError as error:

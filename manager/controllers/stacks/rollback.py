@@ -8,7 +8,7 @@ from flota.manager.operations.admission.image_volumes import keep_one_replica, p
 from flota.manager.operations.admission.proposal import Intent, Origin
 from flota.manager.operations.images.signatures import Unproven
 from flota.manager.operations.services import services
-from flota.manager.operations.updates import gate_status
+from flota.manager.operations.updates import gate_status, rollback_volumes
 from flota.manager.store import Transaction, tasks_of
 from flota.rpc.errors import FlotaError
 from flota.specs.messages.diagnostics import Wording, diagnostic_of, joined, quoting, write_field
@@ -109,7 +109,8 @@ def _restore(tx: Transaction, op: Operation, release: Release, member: Release.M
         )
     restored = rotations.reactivate(tx, service.spec, target)
     text = ", with ".join(filter(None, (f"Rolling back service {member.name}", ", ".join(restored))))
-    return joined(filter(None, (text, remark, dropped, *kept)))
+    replaced = rollback_volumes.replaced_by(service, tasks_of(tx, service.id, REPLICAS))
+    return joined(filter(None, (text, remark, dropped, *kept, *replaced)))
 
 
 def _has_own_port_choice(

@@ -33,7 +33,7 @@ from flota.manager.operations.services.rollback_targets import (
     standing_of,
 )
 from flota.manager.operations.services.rollbacks import has_unsigned_target
-from flota.manager.operations.updates import gate_status, update_status
+from flota.manager.operations.updates import gate_status, rollback_volumes, update_status
 from flota.manager.operations.updates.load import keep_scale, scale_rollback_target
 from flota.manager.store import Transaction, tasks_of
 from flota.rpc.errors import FailedPrecondition
@@ -188,8 +188,7 @@ def _with_spec(tx: Transaction, op: Operation, stored: Service, spec: ServiceSpe
         if is_another(stored.spec.task, changed.spec.task):
             changed.went_back = origin.intent in Intent.ROLLBACK
         if origin.renews_volumes:
-            changed.volume_renewals += 1
-            changed.ClearField("implicit_volumes")
+            rollback_volumes.renew(changed, tasks_of(tx, stored.id, REPLICAS))
     return changed
 
 
@@ -293,6 +292,7 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     keep_scale(changed, stored)
     if _keeps_rollback_target(tx, op, changed.spec, stored):
         scale_rollback_target(changed, stored)
+        rollback_volumes.note_previous(changed, stored)
         # The rollback of this update must not open a port that was restricted before it.
         inherit_allow(changed.previous_spec.endpoint.ports, stored.spec.endpoint.ports)
         if _only_changes_awaited_ports(stored.spec, changed.spec):
@@ -305,7 +305,7 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     changed.spec_version.index = op.next_version()
     runs.follow_spec(tx, op, changed, stored)
     if becomes_job(stored.spec, changed.spec):
-        for field in ("update_status", "gate", "previous_spec", "previous_spec_version"):
+        for field in ("update_status", "gate", "previous_spec", "previous_spec_version", "previous_volumes"):
             changed.ClearField(field)
         _begin_run(changed, op.now())
     elif is_job(changed) and _without_login(changed.spec.task) != _without_login(stored.spec.task):
@@ -314,12 +314,14 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
 
 def _set_rollback_target(changed: Service, target: Service | None) -> None:
     changed.ClearField("previous_standing")
+    changed.ClearField("previous_volumes")
     if target is None:
         changed.ClearField("previous_spec")
         changed.ClearField("previous_spec_version")
     else:
         changed.previous_spec.CopyFrom(target.spec)
         changed.previous_spec_version.CopyFrom(target.spec_version)
+        rollback_volumes.note_previous(changed, target)
 
 
 def _without_login(spec: TaskSpec) -> TaskSpec:
@@ -403,6 +405,8 @@ def _go_back(
         return update_service(tx, op, stored.id, changed.spec, origin=Origin(Intent.GATED_ROLLBACK))
     changed.defers_ports = defers_ports(stored) and changed.spec.stopped
     changed.went_back = True
+    if changed.spec_version == stored.previous_spec_version:
+        rollback_volumes.restore_previous(changed)
     admit_service(tx, op, origin, stored, changed)
     if changed.spec.SerializeToString(deterministic=True) != earlier:
         # The spec resolves differently now, as when a secret was recreated, so the revision's old tasks are outdated.

@@ -1,9 +1,10 @@
 """The state transitions of an update. Each transition returns a modified copy of the service. Pure."""
 
 import copy
-from collections.abc import Iterable
+from collections.abc import Collection
 
 from flota.manager.clocks.clock import timestamp
+from flota.manager.operations.updates import rollback_volumes
 from flota.manager.operations.updates.decision_log import UPDATE, note
 from flota.specs.messages.diagnostics import Wording, write_field
 from flota.specs.rollout.followed_images import record_rollback
@@ -87,7 +88,7 @@ def failed(
     now: float,
     *,
     roll_back: bool,
-    replicas: Iterable[Task] = (),
+    replicas: Collection[Task] = (),
     refusal: str = "",
     cause: Cause = TASK_FAILED,
 ) -> Service:
@@ -106,6 +107,11 @@ def failed(
         changed.spec.stopped = service.spec.stopped
         if remark := keep_choice_after_failure(changed.spec, service.spec, replicas):
             failure += "; the rollback has " + remark
+        rollback_volumes.restore_previous(changed)
+        for left in rollback_volumes.left_by_renewal(service, changed) + rollback_volumes.replaced_by(
+            service, replicas
+        ):
+            failure += "; " + left
         changed.spec_version.CopyFrom(service.previous_spec_version)
         changed.standing = service.previous_standing
         changed.ClearField("previous_spec")

@@ -39,7 +39,7 @@ def follow(service: Service, tasks: Sequence[Task], world: World) -> list[Group]
     writes += _amended(changed, replicas, holder)
     if writes:
         return [Group(service.id, update=[*writes])]
-    stale = [one for one in replicas if holder is not None and _would_lack_files(one, service, holder)]
+    stale = [one for one in replicas if holder is not None and _would_lack_files(one, service)]
     why = "its predecessor has written files that it would lack"
     return drop(service, stale, TaskState.TASK_STATE_SHUTDOWN, world, why)
 
@@ -70,13 +70,12 @@ def _may_carry_over(holder: Task, replicas: Sequence[Task]) -> bool:
     return not is_terminal(holder) and all(one.inherited_volumes.makes_volumes for one in others)
 
 
-def _would_lack_files(task: Task, service: Service, holder: Task) -> bool:
-    """Whether a waiting task was placed before the first write. Redis first writes while it stops."""
+def _would_lack_files(task: Task, service: Service) -> bool:
+    """Whether a waiting task was placed before the first write. Redis first writes while it stops.
+
+    On the same node too, its container may lack the volume, which was not needed while it was unwritten.
+    """
     is_waiting = task.desired_state == TaskState.TASK_STATE_READY and was_assigned(task) and not is_terminal(task)
     if not is_waiting or task.status.container.kept_volumes:
         return False
-    left = task.inherited_volumes
-    return any(
-        one.target not in left.directories or (one.target not in left.held and task.node_id != holder.node_id)
-        for one in implicit_mounts(service)
-    )
+    return any(one.target not in task.inherited_volumes.held for one in implicit_mounts(service))

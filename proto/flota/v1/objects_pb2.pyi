@@ -1495,6 +1495,7 @@ class Service(_message.Message):
     WENT_BACK_FIELD_NUMBER: _builtins.int
     IMPLICIT_VOLUMES_FIELD_NUMBER: _builtins.int
     VOLUME_RENEWALS_FIELD_NUMBER: _builtins.int
+    PREVIOUS_VOLUMES_FIELD_NUMBER: _builtins.int
     TEMPLATE_LIMITS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
@@ -1653,6 +1654,10 @@ class Service(_message.Message):
         """By path: the written volumes that its single replica uses without a mount in its spec."""
 
     @_builtins.property
+    def previous_volumes(self) -> Global___PreviousVolumes:
+        """Set if `previous_spec` has run on other implicit volumes. The rollback to it returns to them."""
+
+    @_builtins.property
     def template_limits(self) -> Global___TemplateLimits:
         """Unset if a release before 0.11.0 stored the spec. Read it with `template_limits` (task_templates.py)."""
 
@@ -1704,15 +1709,61 @@ class Service(_message.Message):
         went_back: _builtins.bool = ...,
         implicit_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         volume_renewals: _builtins.int = ...,
+        previous_volumes: Global___PreviousVolumes | None = ...,
         template_limits: Global___TemplateLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "template_limits", b"template_limits", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_volumes", b"previous_volumes", "rebalance_asked", b"rebalance_asked", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "template_limits", b"template_limits", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "implicit_volumes", b"implicit_volumes", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "rebalance_asked", b"rebalance_asked", "recovered_slots", b"recovered_slots", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "volume_renewals", b"volume_renewals", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "declared_with", b"declared_with", "defers_ports", b"defers_ports", "earlier_release", b"earlier_release", "endpoint", b"endpoint", "explicit_monitors", b"explicit_monitors", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "image_limits", b"image_limits", "implicit_volumes", b"implicit_volumes", "job_status", b"job_status", "meta", b"meta", "name_claims", b"name_claims", "name_limits", b"name_limits", "only_copies", b"only_copies", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "previous_standing", b"previous_standing", "previous_volumes", b"previous_volumes", "rebalance_asked", b"rebalance_asked", "recovered_slots", b"recovered_slots", "recovery_hold", b"recovery_hold", "release_without_volumes", b"release_without_volumes", "repeated_spec_version", b"repeated_spec_version", "rerun", b"rerun", "restored", b"restored", "scale", b"scale", "scaled_from", b"scaled_from", "schedule_status", b"schedule_status", "shared_volumes", b"shared_volumes", "slice_ends", b"slice_ends", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "standing", b"standing", "takes_additions", b"takes_additions", "template_limits", b"template_limits", "undeclared_writers", b"undeclared_writers", "update_status", b"update_status", "volume_renewals", b"volume_renewals", "waits_for", b"waits_for", "went_back", b"went_back", "written_by_operator", b"written_by_operator"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Service: _TypeAlias = Service  # noqa: Y015
+
+@_typing.final
+class PreviousVolumes(_message.Message):
+    """PreviousVolumes are a service's `volume_renewals` and `implicit_volumes` on the other side of a renewal."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ImplicitVolumesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    RENEWALS_FIELD_NUMBER: _builtins.int
+    IMPLICIT_VOLUMES_FIELD_NUMBER: _builtins.int
+    renewals: _builtins.int
+    @_builtins.property
+    def implicit_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        renewals: _builtins.int = ...,
+        implicit_volumes: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["implicit_volumes", b"implicit_volumes", "renewals", b"renewals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PreviousVolumes: _TypeAlias = PreviousVolumes  # noqa: Y015
 
 @_typing.final
 class InheritedVolumes(_message.Message):

@@ -2297,6 +2297,26 @@ class ContainerStatus(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ReplacedFilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CONTAINER_ID_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
@@ -2331,6 +2351,8 @@ class ContainerStatus(_message.Message):
     WRITTEN_PATHS_FIELD_NUMBER: _builtins.int
     LEFT_FILES_FIELD_NUMBER: _builtins.int
     SEEDED_VOLUMES_FIELD_NUMBER: _builtins.int
+    EDITED_VOLUMES_FIELD_NUMBER: _builtins.int
+    REPLACED_FILES_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
@@ -2435,6 +2457,14 @@ class ContainerStatus(_message.Message):
     def seeded_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The paths of the `kept_volumes` that also have files of the image."""
 
+    @_builtins.property
+    def edited_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths of the `seeded_volumes` in which a task has written to such a file."""
+
+    @_builtins.property
+    def replaced_files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By the path of one of the `kept_volumes`: the new volume that has the edited files which this task's start replaced."""
+
     def __init__(
         self,
         *,
@@ -2472,10 +2502,12 @@ class ContainerStatus(_message.Message):
         written_paths: _abc.Iterable[_builtins.str] | None = ...,
         left_files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         seeded_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        edited_volumes: _abc.Iterable[_builtins.str] | None = ...,
+        replaced_files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "health_start_period", b"health_start_period", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "held_volumes", b"held_volumes", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "ipv4_ports", b"ipv4_ports", "kept_volumes", b"kept_volumes", "late_ports", b"late_ports", "left_files", b"left_files", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "ports_unknown", b"ports_unknown", "running_at", b"running_at", "seeded_volumes", b"seeded_volumes", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "unreachable_ports", b"unreachable_ports", "written_paths", b"written_paths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaits_ports", b"awaits_ports", "container_id", b"container_id", "defers_traffic", b"defers_traffic", "edited_volumes", b"edited_volumes", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "front_port_lead", b"front_port_lead", "health_start_period", b"health_start_period", "healthy", b"healthy", "held_volumes", b"held_volumes", "hidden_volumes", b"hidden_volumes", "image_entrypoint", b"image_entrypoint", "image_id", b"image_id", "ipv4_ports", b"ipv4_ports", "kept_volumes", b"kept_volumes", "late_ports", b"late_ports", "left_files", b"left_files", "listen_timed_out", b"listen_timed_out", "listening_ports", b"listening_ports", "listening_udp_ports", b"listening_udp_ports", "local_restarts", b"local_restarts", "node_volume_names", b"node_volume_names", "node_was_full", b"node_was_full", "oom_killed", b"oom_killed", "pid", b"pid", "ports_unknown", b"ports_unknown", "replaced_files", b"replaced_files", "running_at", b"running_at", "seeded_volumes", b"seeded_volumes", "served_ports_closed", b"served_ports_closed", "started_at", b"started_at", "stopped_listening", b"stopped_listening", "unhealthy", b"unhealthy", "unmounted_volumes", b"unmounted_volumes", "unreachable_ports", b"unreachable_ports", "written_paths", b"written_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,7 +59,9 @@ def test_a_single_replica_keeps_its_writes(make_lab, tmp_path: Path) -> None:
     m1.flota("node", "update", "--availability", "active", "m1")
     shop.run("mkdir /app/__pycache__; echo code >/app/__pycache__/main.pyc; touch /app/lock")
     m1.flota("service", "update", "--dry-run", "--replicas", "2", "shop_web")
-    shop.run("echo photo >/app/upload; echo row >>/app/seed; echo row >>/shop.db")
+    m1.flota("service", "stop", "shop_web")
+    m1.flota("service", "start", "shop_web")
+    shop.run("test -e /app/lock; echo row >>/app/seed; echo photo >/app/upload; echo row >>/shop.db")
     wait_until(shop.is_tied, "the record", step=1)
     assert "has written to its shipped files at /app" in shop.deploy("replicas: 1", "replicas: 2", check=False)
 

@@ -1,6 +1,7 @@
 """A single replica keeps its files in a VOLUME of its image, with default settings."""
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -106,15 +107,26 @@ def test_a_new_image_replaces_only_its_own_files(make_lab: Callable[..., Lab], t
     first, replaced = m1.flota("volume", "ls", "--here", "-q").split()
     assert (m1.disk / "flota/volumes" / replaced / "_data/conf").read_text() == "mine\n"
 
+    inside("echo again >conf")
+    failing = ("--entrypoint", "false", "--env-add", "V=2", "--update-failure-action", "rollback", "shop_web")
+    failed = m1.exec(["flota", "service", "update", *failing], check=False)
+    [aside] = set(m1.flota("volume", "ls", "--here", "-q").split()) - {first, replaced}
+    assert f"which are in volume {aside}" in failed.stdout + failed.stderr
+    m1.flota("volume", "rm", aside)
+    m1.exec(["flota", "service", "update", "--renew-anon-volumes", *failing], check=False)
+    assert inside("cat upload") == ["photo"]
+
     m1.flota("service", "stop", "shop_web")
     assert m1.flota("run", "--volumes", "shop_web", "cat", "/app/upload").strip() == "photo"
     m1.flota("service", "start", "shop_web")
     m1.flota("service", "update", "--renew-anon-volumes", "shop_web")
     assert inside("ls; echo 1 >rows") == ["code", "conf", "start2"]
     until_recorded()
-    [second] = set(m1.flota("volume", "ls", "--here", "-q").split()) - {first, replaced}
-    assert second in said("stack", "rm", "shop")
-    assert len(m1.flota("volume", "ls", "--here", "-q").split()) == 3
+    removal = said("stack", "rm", "shop")
+    wait_until(lambda: len(m1.flota("volume", "ls", "--here", "-q").split()) == 3, "the unwritten volumes to go")
+    assert set(re.findall(r"stay in volume ([\w.-]+)", removal)) == set(
+        m1.flota("volume", "ls", "--here", "-q").split()
+    )
     m1.flota("stack", "rm", "--volumes", "shop")
     assert not m1.flota("volume", "ls", "--here", "-q").split()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from dataclasses import replace
 from types import SimpleNamespace
 
 from flota.specs.volumes.implicit import labels_for
@@ -12,6 +13,8 @@ from flota.worker.runtime.filesystem.rootfs import container_paths
 from flota.worker.runtime.storage import image_volumes
 from flota.worker.runtime.storage.kept_files import KeptFiles
 from tests.simulation.volumes import world as with_disks
+
+WITHOUT_VOLUME = "app:plain"
 
 
 class Kernel(with_disks.Kernel):
@@ -35,6 +38,8 @@ class Kernel(with_disks.Kernel):
         (paths.rootfs / "data").mkdir(parents=True, exist_ok=True)
         for path, directory in list(task.inherited_volumes.directories.items()):
             task.inherited_volumes.directories[path] = await self.carry_over(task, path, directory)
+        if task.spec.container.image == WITHOUT_VOLUME:
+            container = replace(container, image=ImageConfig())
         image_volumes.choose(container, paths, self.places)
         await super().create(container)
         for path, directory in container.image_volumes.kept.items():

@@ -10,14 +10,15 @@ from flota.manager.access.owners import caller_of
 from flota.manager.operations import Operations
 from flota.manager.operations.admission.proposal import Origin
 from flota.manager.operations.services import services
+from flota.specs.rollout.updates import is_rolled_back
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.types_pb2 import UpdateConfig
 from flota.v1.users_pb2 import Owner
 from tests.simulation.orchestration.homes import DRAIN, set_swarm
 from tests.simulation.scenes import in_scene
 from tests.simulation.volumes import world as with_disks
-from tests.simulation.volumes.implicit_kernel import Kernel
-from tests.simulation.volumes.stories import deploy
+from tests.simulation.volumes.implicit_kernel import WITHOUT_VOLUME, Kernel
+from tests.simulation.volumes.stories import deploy, until
 from tests.unit.manager.problems.support import found
 
 pytestmark = pytest.mark.slow
@@ -53,9 +54,40 @@ class World(with_disks.World):
     async def edit(self, change, **origin):
         spec = copy.deepcopy(self.store.services.get(self.db).spec)
         change(spec)
+        await self.do(services.update_service, self.db, spec, None, Origin(**origin))
+
+    async def do(self, operation, *arguments):
         with Operations(self.store, self.clock, self.rng).begin(caller_of(Owner(), "")) as op:
-            await op.commit(lambda tx: services.update_service(tx, op, self.db, spec, origin=Origin(**origin)))
+            await op.commit(lambda tx: operation(tx, op, *arguments))
         await asyncio.sleep(30)
+
+    async def fail_update(self, change, *, before_end=lambda: None, **origin):
+        """Make an update whose first task crashes, and return the failure after its rollback."""
+
+        runs = len(self.runs(self.db))
+
+        async def crash():
+            await until(lambda: len(self.runs(self.db)) > runs)
+            await asyncio.sleep(1)
+            before_end()
+            await asyncio.sleep(2)
+            self.home.kernel.end(self.programs(self.db)[0].task.id, 1)
+
+        await asyncio.gather(crash(), self.edit(lambda spec: (change(spec), rolls_back(spec)), **origin))
+        service = self.store.services.get(self.db)
+        assert is_rolled_back(service)
+        return service.update_status.failure
+
+    def write_at_stop(self):
+        rows, kernel = self.rows, self.home.kernel
+        end, [program] = kernel.end, self.programs(self.db)
+
+        def save_and_end(task_id, code):
+            if task_id == program.task.id and program.ended is None:
+                rows.write_text("1\n")
+            end(task_id, code)
+
+        kernel.end = save_and_end
 
     async def drain(self):
         await self.set_availability((home := self.home).id, DRAIN)
@@ -90,6 +122,15 @@ def force(spec):
 
 def new_image(spec):
     spec.task.container.image = "app:2"
+
+
+def drop_volume(spec):
+    spec.task.container.image = WITHOUT_VOLUME
+
+
+def rolls_back(spec):
+    spec.update.failure_action = UpdateConfig.FAILURE_ACTION_ROLLBACK
+    spec.update.monitor.seconds = 10
 
 
 def start_first(spec):
@@ -135,20 +176,85 @@ async def test_a_volume_that_was_never_written_ties_nothing_and_goes(world):
     assert not world.volumes
 
 
-@pytest.mark.parametrize("is_drained", [False, True])
 @story()
-async def test_the_first_write_may_come_while_the_task_stops(world, is_drained):
-    rows, kernel = world.rows, world.home.kernel
-    end, [program] = kernel.end, world.programs(world.db)
+async def test_empty_files_outlast_a_crash_and_a_stop_but_tie_nothing(world):
+    for machine in set(world.machines) - {world.home}:
+        await world.set_availability(machine.id, DRAIN)
+    (marker := world.rows).touch()
+    (folder := marker.with_name("folder")).mkdir()
+    world.home.kernel.end(world.programs(world.db)[0].task.id, 1)
+    await asyncio.sleep(20)
+    # The managers delete the earlier tasks meanwhile.
+    for _ in range(6):
+        await world.edit(force)
+    await world.edit(lambda spec: setattr(spec, "stopped", True))
+    await world.edit(lambda spec: setattr(spec, "stopped", False))
+    await world.edit(lambda spec: setattr(spec.replicated, "replicas", 0))
+    await world.edit(lambda spec: setattr(spec.replicated, "replicas", 1))
+    assert (world.rows, marker.exists(), folder.exists()) == (marker, True, True)
+    assert not world.store.services.get(world.db).implicit_volumes
+    await world.remove(world.db)
+    await asyncio.sleep(30)
+    assert not world.volumes
 
-    def save_and_end(task_id, code):
-        if task_id == program.task.id and program.ended is None:
-            rows.write_text("1\n")
-        end(task_id, code)
 
-    kernel.end = save_and_end
-    await (world.drain() if is_drained else world.edit(new_image))
+@pytest.mark.parametrize("change", [None, new_image, drop_volume])
+@story()
+async def test_the_first_write_may_come_while_the_task_stops(world, change):
+    world.write_at_stop()
+    await (world.edit(change) if change else world.drain())
     assert world.rows.read_text() == "1\n"
+
+
+@story()
+async def test_an_update_is_still_rolled_back_after_such_a_write(world):
+    world.write_at_stop()
+    await world.fail_update(drop_volume)
+    assert world.rows.read_text() == "1\n"
+
+
+@story()
+async def test_an_image_without_the_volume_gets_no_unwritten_one(world):
+    await world.edit(drop_volume)
+    assert not world.store.tasks.get(world.programs(world.db)[0].task.id).status.container.kept_volumes
+
+
+@story()
+async def test_the_rollback_of_a_failed_renewal_returns_to_the_files(world):
+    await world.write()
+    former = world.rows
+    failure = await world.fail_update(force, before_end=lambda: world.rows.write_text("2\n"), renews_volumes=True)
+    [other] = set(world.volumes) - {former.parts[-3]}
+    assert (world.rows, former.read_text(), f"stay in volume {other}" in failure) == (former, "1\n", True)
+    await world.drain()
+    assert world.rows.read_text() == "1\n"
+    await world.edit(force, renews_volumes=True)
+    assert not world.rows.exists()
+
+
+@story()
+async def test_only_the_rollback_of_the_renewal_undoes_it(world):
+    await world.write()
+    await world.edit(force, renews_volumes=True)
+    await world.write("2\n")
+    for rows in ("1\n", "2\n"):
+        await world.do(services.roll_back_service, world.db)
+        assert world.rows.read_text() == rows
+    assert "volume" not in await world.fail_update(new_image)
+    assert world.rows.read_text() == "2\n"
+
+
+@story()
+async def test_a_rollback_names_the_edited_files_that_the_update_has_replaced(world):
+    await world.write()
+    names = iter(["db.data.replaced-1"])
+
+    async def update_image_files(*arguments):
+        return next(names, "")
+
+    world.home.kernel.update_image_files = update_image_files
+    assert "which are in volume db.data.replaced-1" in await world.fail_update(new_image)
+    assert "volume" not in await world.fail_update(force)
 
 
 @story()

@@ -125,6 +125,10 @@ class KeptFiles:
         """Whether the image has put files into the directory. Blocks. Raises OSError, BadContainer."""
         return implicit.has_image_files(self._data(directory))
 
+    def has_edits(self, directory: str) -> bool:
+        """Whether a task has written to one of those files. Blocks. Raises OSError, BadContainer."""
+        return implicit.has_edits(self._data(directory))
+
     async def carry_over(self, task: Task, path: str, directory: str) -> str:
         """See the function of this name."""
         return await carry_over(self._volumes, self._places, task, path, directory)
@@ -145,13 +149,16 @@ class KeptFiles:
                 carried[path] = volume
         return carried
 
-    async def update_image_files(self, task: Task, image_id: str, path: str, volume: str) -> None:
-        """Bring the image's files in a volume up to date. No program may use it. Raises ContainerError."""
+    async def update_image_files(self, task: Task, image_id: str, path: str, volume: str) -> str:
+        """Bring the image's files in a volume up to date. No program may use it. Raises ContainerError.
+
+        Returns the name of the volume that has the task's versions of replaced files; empty if there are none.
+        """
         name, data = volume.removeprefix(NAMED), self._data(volume)
         try:
             async with self._volumes.lock(name):
                 await self._refresh(Mode.REPLACE, task, image_id, path, data)
-                await implicit.keep_replaced_files(self._volumes, name)
+                return await implicit.keep_replaced_files(self._volumes, name)
         except OSError as error:
             raise ContainerError(f"the image's files in volume {name} could not be updated: {error}") from None
 

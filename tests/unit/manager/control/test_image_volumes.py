@@ -1,11 +1,13 @@
 """The updates that are refused while a single replica has files in its image's VOLUME."""
 
+import json
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from flota.admin.upgrade.image_volumes import warn_of_kept_writes
+from flota.manager.control.services import findings_of, update_as_requested
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
 from flota.manager.operations.admission.admission import Stage, admit_in_steps
@@ -18,6 +20,7 @@ from flota.specs.volumes.image_volumes import WEB_ROOT
 from flota.stacks.model import StackState
 from flota.stacks.plan import DeployPlan
 from flota.stacks.translation.names import IMAGE
+from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.releases_pb2 import SOURCE_FAULT_FILES_AT_RISK
 from flota.v1.stack_pb2 import DeployInput
@@ -42,12 +45,13 @@ def text(image=f"db:1@{ONE}", mount="", rest="", force=0):
     return f"task {{ force_update: {force} container {{ image: '{image}' {mounts} }} }} {rest}"
 
 
-async def start(swarm, *, holds_files=True, directory="", path="/db/data", seeded=False):
+async def start(swarm, *, holds_files=True, directory="", path="/db/data", seeded=False, **status):
     task = copy(swarm.store.tasks.get((await swarm.cluster.add_task("db", 1, "m1")).id))
     task.status.container.kept_volumes[path] = directory or f"{task.id}/volumes/0"
     task.spec.CopyFrom(swarm.cluster.service("db").spec.task)
     task.status.container.held_volumes.extend([path] * holds_files)
     task.status.container.seeded_volumes.extend([path] * seeded)
+    task.status.container.MergeFrom(type(task.status.container)(**status))
     await swarm.cluster.put(task)
 
 
@@ -143,6 +147,59 @@ async def test_only_unpacked_code_refuses_a_new_image_and_keeps_a_moved_tag_back
     assert moved.task.container.image == f"db:1@{ONE if words else TWO}"
     with refused(words):
         await update(swarm, text(NEW_IMAGE))
+
+
+async def request(swarm, **fields):
+    """Return the findings of a request to update the service."""
+    before = swarm.cluster.service("db")
+    asked = UpdateServiceRequest(service_id="db", version=before.meta.version, **fields)
+    after = await swarm.do("", update_as_requested, asked)
+    with swarm.operations.begin(act_as(swarm, "")) as op:
+        return "\n".join(await findings_of(swarm.store.trial(), op, Change(before, after), asked))
+
+
+@pytest.mark.parametrize("holds_files", [True, False])
+async def test_both_kinds_of_deploy_keep_a_moved_tag_back_and_an_edit_is_refused(swarm, holds_files):
+    label = f"annotations {{ labels {{ key: '{IMAGE}' value: 'db:1' }} }}"
+    await swarm.create("", "db", text(rest=label), "shop")
+    await start(swarm, path=WEB_ROOT, directory=IMPLICIT, holds_files=holds_files)
+    moved, image = spec("db", text(f"db:1@{TWO}", rest=label), "shop"), f"db:1@{ONE if holds_files else TWO}"
+    with swarm.operations.begin(act_as(swarm, "")) as op:
+        planned = await make_plan(
+            swarm.store, op, "shop", DeployInput(spec={"services": [moved]}, resolve_image="never")
+        )
+    assert planned.stack.services[0].task.container.image == image
+    assert ("its tag has moved" in str(planned.warnings)) == holds_files
+    docker = json.dumps({"shared": [], "deployed_at": 1}).encode()
+    if holds_files:
+        with refused("old code"):
+            await request(swarm, spec=moved)
+        with refused("old code"):
+            await request(swarm, spec=spec("db", text(NEW_IMAGE, rest=label), "shop"), as_given=docker)
+    assert ("its tag has moved" in await request(swarm, spec=moved, as_given=docker)) == holds_files
+    assert swarm.cluster.service("db").spec.task.container.image == image
+
+
+async def record(swarm):
+    service = copy(swarm.cluster.service("db"))
+    service.implicit_volumes["/db/data"] = IMPLICIT.removeprefix("volume:")
+    await swarm.cluster.put(service)
+
+
+@pytest.mark.parametrize("edited", [[], ["/db/data"]])
+async def test_only_an_edited_file_may_be_restored(swarm, edited):
+    await swarm.create("", "db", text())
+    await start(swarm, directory=IMPLICIT, seeded=True, edited_volumes=edited)
+    await record(swarm)
+    assert ("may be restored" in await request(swarm, spec=spec("db", text(NEW_IMAGE)))) == bool(edited)
+
+
+@pytest.mark.parametrize("replaced", [{}, {"/db/data": "aside"}])
+async def test_a_rollback_by_hand_names_the_files_that_the_update_has_replaced(swarm, replaced):
+    await swarm.create("", "db", text())
+    await update(swarm, text(rest=NEW_SETTING))
+    await start(swarm, directory=IMPLICIT, replaced_files=replaced)
+    assert ("in volume aside" in await request(swarm, rollback="ROLLBACK_PREVIOUS")) == bool(replaced)
 
 
 async def test_a_node_of_0_11_0_takes_no_new_image(swarm):

@@ -152,7 +152,7 @@ def test_only_new_programs_arrive_beside_the_former_task(tmp_path):
     assert read(data) == ONE | WRITES
 
 
-@pytest.mark.parametrize("text", ["", "[]", '["", "", {"a": 1}]', '["", "", []]'])
+@pytest.mark.parametrize("text", ["", "[]", '["", "", {"a": 1}, {}]', '["", "", [], {}]', '["", "", {}, 1]'])
 def test_a_damaged_list_deletes_nothing(tmp_path, text):
     ((data := used(tmp_path)) / LIST).write_text(text)
     update(data, TWO)
@@ -190,9 +190,9 @@ async def test_replaced_files_become_a_volume(tmp_path):
     volumes = Volumes(tmp_path / "volumes")
     await volumes.create("db.data", Driver(), {})
     write(volumes.mountpoint("db.data") / ASIDE, {"conf": "mine"})
-    for _ in range(2):
-        await implicit.keep_replaced_files(volumes, "db.data")
+    names = [await implicit.keep_replaced_files(volumes, "db.data") for _ in range(2)]
     _, kept = volumes.all()
+    assert names == [kept.name, ""]
     assert (original_of(kept.name), read(volumes.mountpoint(kept.name))) == ("db.data", {"conf": "mine"})
     assert SINGLE_FILES in kept.labels
 
@@ -207,6 +207,67 @@ def test_a_new_version_brings_its_executable_bits_and_removes_its_folders(tmp_pa
         {"run": "1", "used/upload": "photo"},
     )
     assert os.access(data / "run", os.X_OK)
+
+
+def modes(top, *names):
+    return [(top / name).stat().st_mode & 0o7777 for name in names]
+
+
+def test_a_new_mode_arrives_and_goes_back_and_leaves_the_rest_alone(tmp_path):
+    data, second, names = used(tmp_path), dict(ONE), (".", "code", "conf", "same")
+    before = modes(data, *names)
+    for name in names:
+        (write(tmp_path / f"image-{id(second)}", second) / name).chmod(0o710)
+    (data / "old").chmod(0o400)
+    update(data, second)
+    assert modes(data, *names, "old") == [*[0o710] * 4, 0o400]
+    assert (read(data), read(data / ASIDE)) == (ONE | WRITES, {})
+    update(data, ONE)
+    assert modes(data, *names) == before
+
+
+@pytest.mark.needs("root")
+def test_a_new_owner_arrives_but_not_at_the_tasks_own_files(tmp_path):
+    data, second = used(tmp_path), ONE | {"uploads/.keep": ""}
+    (data / "uploads").mkdir()
+    for name in ("code", "code/app", "uploads"):
+        os.chown(write(tmp_path / f"image-{id(second)}", second) / name, 7, 7)
+    update(data, second)
+    assert [(data / name).stat().st_uid for name in ("code", "code/app", "code/upload", "uploads")] == [7, 7, 0, 0]
+
+
+def test_the_root_keeps_its_mode_when_the_image_has_no_files_there(tmp_path):
+    data, empty = used(tmp_path), {}
+    before = modes(data, ".")
+    write(tmp_path / f"image-{id(empty)}", empty).chmod(0o700)
+    update(data, empty)
+    assert modes(data, ".") == before
+
+
+def test_a_rollback_keeps_a_write_that_the_newer_image_has_too(tmp_path):
+    data, second = used(tmp_path), ONE | {"code/upload": "photo", "conf": "mine", "added": "2"}
+    for name in WRITES:
+        os.utime(data / name, (1, 1))
+    for settings in ("", "other"):
+        update(data, second, settings)
+    shutil.rmtree(data / ASIDE)
+    update(data, ONE, "other")
+    assert (read(data), read(data / ASIDE)) == (ONE | {"code/upload": "photo"}, {"conf": "mine"})
+
+
+def test_files_that_have_filled_an_empty_volume_are_the_images(tmp_path):
+    update(data := shutil.copytree(write(tmp_path / f"image-{id(ONE)}", ONE), tmp_path / "data"), ONE)
+    update(data, TWO)
+    assert (read(data), read(data / ASIDE)) == (TWO, {})
+
+
+def test_only_a_write_to_a_file_of_the_image_is_an_edit(tmp_path):
+    files = {"a/b/c": "1", "main": "1"}
+    update(data := write(tmp_path / "data", {}), files)
+    assert not implicit.has_edits(write(data, {"upload": "photo", "a/b/upload": "photo"}))
+    assert implicit.has_edits(write(data, {"a/b/c": "mine"}))
+    update(data, files, "other")
+    assert not implicit.has_edits(data)
 
 
 def test_pythons_cache_of_shipped_code_is_no_write(tmp_path):

@@ -1,0 +1,49 @@
+"""What a rollback does to a service's implicit volumes. Pure.
+
+`--renew-anon-volumes` is a part of one update, so the rollback of that update undoes it. No other rollback does.
+"""
+
+from collections.abc import Iterable
+
+from flota.specs.services.service_tasks import is_another
+from flota.v1.objects_pb2 import PreviousVolumes, Service, Task
+
+
+def renew(service: Service, tasks: Iterable[Task]) -> None:
+    """Begin without implicit volumes. The count is a new one, also after a renewal that was rolled back."""
+    counts = (task.inherited_volumes.renewals for task in tasks)
+    service.volume_renewals = 1 + max(service.volume_renewals, service.previous_volumes.renewals, *counts)
+    service.ClearField("implicit_volumes")
+
+
+def note_previous(changed: Service, stored: Service) -> None:
+    """Record the volumes that the change leaves as those of the rollback target, unless that has its own."""
+    if changed.volume_renewals != stored.volume_renewals and not changed.HasField("previous_volumes"):
+        changed.previous_volumes.CopyFrom(
+            PreviousVolumes(renewals=stored.volume_renewals, implicit_volumes=stored.implicit_volumes)
+        )
+
+
+def restore_previous(service: Service) -> None:
+    """Return to the volumes of `previous_spec`."""
+    if service.HasField("previous_volumes"):
+        service.volume_renewals = service.previous_volumes.renewals
+        service.ClearField("implicit_volumes")
+        service.implicit_volumes.update(service.previous_volumes.implicit_volumes)
+        service.ClearField("previous_volumes")
+
+
+def left_by_renewal(before: Service, after: Service) -> list[str]:
+    """Name the written volumes that a renewal, or its rollback, leaves."""
+    left = before.implicit_volumes.items() if before.volume_renewals != after.volume_renewals else ()
+    return [f"new tasks start without its files in {path}, which stay in volume {name}" for path, name in sorted(left)]
+
+
+def replaced_by(service: Service, tasks: Iterable[Task]) -> list[str]:
+    """Name the volumes with the edited files that the service's version has replaced. No rollback puts them back."""
+    own = (one for one in tasks if one.status.container.replaced_files and not is_another(one.spec, service.spec.task))
+    return [
+        f"the rollback does not put back the changed files in {path} that the update has replaced, "
+        f"which are in volume {name}"
+        for path, name in sorted(pair for task in own for pair in task.status.container.replaced_files.items())
+    ]
