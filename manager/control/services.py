@@ -23,15 +23,13 @@ from flota.manager.operations.services import runs, services, update_controls
 from flota.manager.operations.services.revisions import revision_of, rollback_warnings
 from flota.manager.operations.services.statuses import status_of
 from flota.manager.operations.swarm.git_sync import note_service_rollback
-from flota.manager.operations.updates.rollback_volumes import replaced_by
 from flota.manager.problems.rules.jobs import failed_dependency
-from flota.manager.store import Transaction, tasks_of
+from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound
 from flota.specs.findings import Finding, Severity, at_least, by_severity, to_message
 from flota.specs.images.registry_logins import without_empty_login
 from flota.specs.services.replicas import replicas_of
-from flota.specs.task_states import REPLICAS
 from flota.specs.volumes.claims import Kind, claims_of
 from flota.stacks.last_deploys import DockerDeploy
 from flota.v1.control_pb2 import (
@@ -220,7 +218,6 @@ async def findings_of(
         findings += map(Finding, rollback_warnings(tx, change.after))
     if change.before is not None and request is not None and request.rollback:
         findings += _of_kept_replica(tx, change.before, request.rollback_to)
-        findings += map(Finding, replaced_by(change.before, tasks_of(tx, change.before.id, REPLICAS)))
     if change.after is not None and request is not None and not request.rollback:
         findings += ignored_login(request.spec, change.after.spec)
         if change.after.spec.task.container.image != request.spec.task.container.image:

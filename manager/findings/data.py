@@ -10,7 +10,7 @@ from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
 from flota.manager.operations.admission.change import Change
 from flota.manager.operations.admission.image_volumes import paths_with_own_files
-from flota.manager.operations.updates.rollback_volumes import left_by_renewal
+from flota.manager.operations.updates.rollback_volumes import left_by_renewal, replaced_by
 from flota.manager.store import ReadTables
 from flota.specs.access.passwords import hidden
 from flota.specs.constraints import placement_selects
@@ -19,6 +19,7 @@ from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import offer, setting
 from flota.specs.networks.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.specs.nodes.node_names import node_name
+from flota.specs.services.service_tasks import is_another
 from flota.specs.services.task_templates import expand
 from flota.specs.task_states import is_replica
 from flota.specs.volumes.backup_rules import mount_of
@@ -52,7 +53,10 @@ def ended_files(tables: ReadTables, change: Change) -> Iterator[Finding]:
 def restored_files(tables: ReadTables, before: Service, after: Service) -> Iterator[Finding]:
     """Describe the changed files that the next task gets back, and the implicit volumes that it leaves."""
     old, new = before.spec.task.container, after.spec.task.container
-    yield from (Finding(text, key="volumes") for text in left_by_renewal(before, after))
+    left = left_by_renewal(before, after)
+    if after.went_back and is_another(before.spec.task, after.spec.task):
+        left += replaced_by(before, tables.tasks.by("service", before.id))
+    yield from (Finding(text, key="volumes") for text in left)
     if (holder := image_volumes.holder_of(before, tables) if after.implicit_volumes else None) is None:
         return
     for path, name in sorted(after.implicit_volumes.items()):
