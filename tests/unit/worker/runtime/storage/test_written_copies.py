@@ -113,7 +113,7 @@ async def test_a_single_file_keeps_the_inode_that_the_next_task_has_mounted(tmp_
     await volumes.create("implicit", Driver(), {})
     data = volumes.mountpoint("implicit")
     (data / refresh.LIST_FOLDER).mkdir()
-    (data / refresh.LIST).write_text(f'["{refresh.SHIPPED_FILE}1", "", {{}}]')
+    (data / refresh.LIST).write_text(f'["{refresh.SHIPPED_FILE}1", "", {{}}, {{}}]')
     (data / "data").write_text("shipped")
     with (data / "data").open() as mounted:
         await written_copies.save(MOUNT, 0, ended_task(tmp_path, "t1", {"": "row"}), volumes, "implicit", None)
