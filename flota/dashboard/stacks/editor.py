@@ -275,6 +275,7 @@ async def _planned(request: web.Request, *, is_attempt: bool = False) -> tuple[D
         deployed, _ = await _deployed(request, name)
         draft.stored, draft.current = deployed.source.text, _version(deployed)
         if (stack := await _read(draft, deployed)) is not None:
+            stack.requires_sources = True
             options = Options(draft.prune, inherits_logins=True)
             draft.plan, draft.warnings = await actions.plan(session, stack, options, is_attempt=is_attempt)
             if draft.new and deployed.existing:

@@ -288,7 +288,14 @@ class _Planner:
     async def _admit_plan(self, made: DeployPlan, intent: Intent) -> str:
         changes, lost = await asyncio.to_thread(_services_in, made, self.state)
         proposal = Proposal(
-            self.tx, self.op, Origin(intent), changes, lost=lost, plan=(made, self.state), warnings=self.warnings
+            self.tx,
+            self.op,
+            Origin(intent),
+            changes,
+            lost=lost,
+            plan=(made, self.state),
+            stack=self.stack,
+            warnings=self.warnings,
         )
         return await _shown_refusal(Stage.PLAN, proposal)
 

@@ -15,15 +15,21 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
 
-async def refusal(specs: Sequence[ServiceSpec], of_project: Collection[str], survey: Survey) -> str:
-    """Return why the stack's services cannot start, or "". project_folders.py judges the paths `of_project`."""
+async def refusal(
+    specs: Sequence[ServiceSpec], written: Collection[str], of_project: Collection[str], survey: Survey
+) -> str:
+    """Return why the `written` services of a stack cannot start, or "".
+
+    project_folders.py judges the paths `of_project`.
+    """
     specs = [spec for spec in specs if spec.task.container.mounts]
     absent: list[tuple[ServiceSpec, str, list[Node]]] = []
-    for spec in specs:
+    for spec in (spec for spec in specs if spec.annotations.name in written):
         await asyncio.sleep(0)
         has_tasks = not spec.HasField("replicated") or max_replicas(spec)
         sources = survey.new_sources(spec).difference(of_project) if has_tasks else set()
         nodes = survey.nodes_of(spec) if sources else []
+        nodes = survey.with_volumes(spec, nodes) or nodes
         for source in sorted(sources) if nodes else ():
             answers = await survey.ask(nodes, source, until_found=True)
             if not (answers.having or answers.silent or survey.is_home_down(source)):

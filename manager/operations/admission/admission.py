@@ -54,10 +54,11 @@ RULES = (
     Rule(FILES,   files.shared_network,                    DEPLOY),
     Rule(FILES,   files.applied_keys,                      DEPLOY),
     Rule(FILES,   storage.external_volumes,                DEPLOY),
-    Rule(FILES,   storage.bind_sources,                    DEPLOY),
+    Rule(FILES,   storage.project_sources,                 DEPLOY),
     Rule(FILES,   storage.moved_tags,                      DEPLOY),
 
     Rule(PLAN,    services.built_images_exist,                                           OF_STACK),
+    Rule(PLAN,    storage.absolute_sources,                DEPLOY),
     Rule(PLAN,    storage.pruned_files,                    DEPLOY),
     Rule(PLAN,    storage.lost_writers,                    DEPLOY | DOCKER),
     Rule(PLAN,    storage.left_data,                       DEPLOY),

@@ -103,6 +103,8 @@ class Proposal:
     files: Files | None = None
     # Set in the stage PLAN, if the leader has planned the change: the plan, and the stack's objects before it.
     plan: tuple[DeployPlan, StackState] | None = None
+    # Set with `plan`.
+    stack: Stack | None = None
     warnings: list[str] = field(default_factory=list)
 
 

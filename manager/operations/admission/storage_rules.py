@@ -56,8 +56,8 @@ async def external_volumes(proposal: Proposal) -> None:
 
 
 @whole
-async def bind_sources(proposal: Proposal) -> None:
-    """Refuse a new bind mount whose source is missing, unless it is a folder of the project that a node can create."""
+async def project_sources(proposal: Proposal) -> None:
+    """Refuse a new bind mount of a project's missing path, unless it is a folder that a node can create."""
     tx, op, files = proposal.tx, proposal.op, proposal.files
     assert files is not None
     # Only an admin may learn about the nodes' paths, or create one. Others may add no bind mount.
@@ -73,12 +73,22 @@ async def bind_sources(proposal: Proposal) -> None:
             f"no node that may run {name} has {path} or its project: deploy again, or add --ship-files"
             for name, path in verdict.replaced
         ]
-    of_project = {path.source for path in project.paths}
-    if stack.requires_sources and (why := await missing_sources.refusal(stack.services, of_project, survey)):
-        refusals.append(why)
     stack.new_folders = verdict.new_folders
     if refusals:
         raise ShownInPlan("; ".join(refusals))
+
+
+@whole
+async def absolute_sources(proposal: Proposal) -> None:
+    """Refuse a new bind mount of another missing path, in the services that the plan writes."""
+    tx, op, stack = proposal.tx, proposal.op, proposal.stack
+    assert stack is not None
+    if not stack.requires_sources or op.check_task is None or not is_admin(op.caller_in(tx)):
+        return
+    written = {after.spec.annotations.name for _, after in proposal.changes if after is not None}
+    of_project = {path.source for path in (stack.project_paths or ProjectPaths()).paths}
+    if why := await missing_sources.refusal(stack.services, written, of_project, Survey(tx, op.check_task)):
+        raise ShownInPlan(why)
 
 
 @each_removed

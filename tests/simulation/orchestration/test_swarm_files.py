@@ -10,6 +10,8 @@ from flota.manager.findings.nodes import of_drain
 from flota.manager.findings.reboots.checks import Facts
 from flota.manager.findings.reboots.plan import plan_drain
 from flota.manager.homes.preflight.bind_sources import missing
+from flota.manager.operations.services import services
+from flota.manager.operations.swarm import git_sync
 from flota.manager.orchestrator.supervision.relocation_policy import moves_before_reboot
 from flota.manager.problems import model
 from flota.manager.problems.rules.services import repeating
@@ -91,6 +93,24 @@ async def test_a_task_has_no_error_while_the_nodes_are_checked_for_its_bind_sour
         await world.submit("ApplyStack", DeployInput(spec=spec))
         await asyncio.sleep(5)
         assert [(task.node_id, task.status.error) for task in world.store.tasks] == [("", "")]
+
+
+@on_virtual_time
+async def test_a_commit_is_refused_for_a_missing_source_only_of_a_service_that_it_writes():
+    async with swarm() as world:
+        world.operations.check_task = world.check_task
+        mail = f"volumes: [{CERTIFICATES}]"
+        await world.follow(file(web="", mail=mail))
+        assert (world.state[0], list(world.store.services)) == ("failed", [])
+        assert "mkdir -p /etc/letsencrypt" in str(world.status)
+        world.with_path = set(world.agents)
+        await world.do(git_sync.sync, "shop")
+        await asyncio.sleep(200)
+        assert (world.state[0], len(world.running())) == ("synced", 2)
+        await world.do(services.remove_service, "shop_mail")
+        world.with_path = set()
+        await world.push(file(web="environment: [V=2]", mail=mail))
+        assert list(world.container().env) == ["V=2"]
 
 
 async def preview_drain(world, node_id):

@@ -328,6 +328,13 @@ def test_missing_absolute_sources_are_refused_with_one_command(site):
     assert site.deploy("--dry-run", **services).status == 0
 
 
+@pytest.mark.parametrize("hostname", ["w1", "m1"])
+def test_an_absolute_source_must_be_on_the_node_with_the_volume(site, hostname):
+    site.change(hostname, lambda node: node.description.volumes.add(name="shop_data"))
+    done = site.deploy("--dry-run", db=f"./data:/data, {site.project}/conf:/conf:ro")
+    assert (done.status, "refused" in done.out, "run on w1: mkdir" in done.out) == (2, *[hostname == "w1"] * 2)
+
+
 @pytest.mark.parametrize("how", ["create_host_path", "another service", "no replicas", "silent node", "on w1"])
 def test_an_absolute_source_that_may_appear_is_accepted(site, how):
     path = f"{site.project}/conf/made"

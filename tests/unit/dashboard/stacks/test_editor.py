@@ -11,11 +11,12 @@ import pytest
 
 from flota.dashboard.state.polled_state import web_page_of
 from flota.rpc.auth.callers import Caller, set_caller
-from flota.rpc.errors import PermissionDenied
+from flota.rpc.errors import FailedPrecondition, PermissionDenied
 from flota.specs.access.dashboard import ROLES
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.stack_pb2 import GetStackRequest
+from flota.v1.volume_transfers_pb2 import CheckTaskResponse
 from tests.unit.cli.stacks import QUICK
 from tests.unit.dashboard.conftest import Site
 from tests.unit.dashboard.registry import digest, registry
@@ -53,6 +54,18 @@ async def test_only_a_changed_tag_is_resolved_again(site: Site, tmp_path: Path, 
     assert image_of(site, "shop_web") == f"shop/web:2@{digest(2)}"
     assert image_of(site, "shop_db") == f"shop/db:1@{digest(3)}"
     assert [secret.spec.data for secret in site.daemon.cluster.store.secrets] == [b"marked-value"]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+async def test_a_mount_of_a_missing_path_is_refused(site: Site, exists: bool) -> None:
+    async def check(node, task):
+        if not exists:
+            raise FailedPrecondition("there is no such path on this node")
+        return CheckTaskResponse()
+
+    site.daemon.operations.check_task = check
+    page = await site.post("/plan", name="shop", text=SHOP.replace("secrets: [key]", "volumes: ['/nas/photos:/a']"))
+    assert ("mkdir -p /nas/photos" in page, "The plan" in page) == (not exists, True)
 
 
 async def test_the_stored_source_tracks_comments_and_rollbacks_and_is_hidden_from_viewers(site: Site) -> None:
