@@ -190,7 +190,9 @@ def test_only_trusted_proxies_can_set_the_client_address(front: ReverseProxy, pr
     for secure, header in ((True, first), (False, second)):
         answer = front.ask("a.test", over=front.connect(secure, "127.0.0.2", first=header), x_forwarded_for="6.6.6.6")
         assert answer.seen["x-forwarded-for"] == "203.0.113.9"
-    assert front.ask("a.test", over=front.connect(False, first=first)).status == 400
+    # From any other address, the header is a malformed request. HAProxy 3.4 may close the connection without an answer.
+    with suppress(ConnectionError):
+        assert front.ask("a.test", over=front.connect(False, first=first)).status == 400
 
 
 def test_redirects_rewrites_compression_and_cross_origin_requests(front: ReverseProxy, program: int) -> None:
