@@ -88,7 +88,7 @@ class GitSync(ControlBase):
         past, services = history.revisions(store, name), list(store.services.by("stack", name))
         since = await asyncio.to_thread(commits.baseline, stack, past, services)
         given = DeployInput(spec=read.stack, prune=stack.spec.prune, resolve_image="changed")
-        given.spec.requires_sources = True
+        given.spec.requires_sources = not inputs.of_variables
         planned = await plan_to_submit(store, op, name, given, since=since)
         # The findings come from the nodes, with the owner's rights. An operator's variables must not direct them.
         check = InputCheck(await op.trial(), planned, stack, inputs)

@@ -23,7 +23,7 @@ from flota.manager.operations.secrets import secrets_and_configs
 from flota.manager.operations.secrets.secrets_and_configs import CONFIG, SECRET
 from flota.manager.operations.services import services
 from flota.manager.operations.swarm import git_sync
-from flota.rpc.errors import PermissionDenied
+from flota.rpc.errors import FailedPrecondition, PermissionDenied
 from flota.specs.access.ownership import STACK
 from flota.specs.versions import ACTIVATED, OBJECT
 from flota.stacks.errors import ComposeError
@@ -206,6 +206,24 @@ async def test_her_variables_get_nothing_that_she_may_not_have(team, text, accep
         assert why in world.status.failure
         assert world.service("shop_web").spec == before
         assert (await world.records("ApplyStack"))[-1] == ("user eve", ["ann"], True)
+
+
+@pytest.mark.parametrize("user", ["ann", "eve"])
+@on_virtual_time
+async def test_her_variables_do_not_show_which_paths_a_node_has(team, user):
+    async with team() as world:
+        await world.follow_with("X=/srv", web("volumes: ['${X}:/srv']"))
+        asked = []
+
+        async def check(node, task):
+            asked.extend(mount.source for mount in task.spec.container.mounts)
+            raise FailedPrecondition("there is no such path on this node")
+
+        world.operations.check_task = check
+        await world.store_file("shop_env", "X=/home/eve", user)
+        await world.sync()
+        assert ("are from ann" if user == "ann" else "mkdir -p /home/eve") in world.status.failure
+        assert ("/home/eve" in asked) == (user == "eve")
 
 
 @pytest.mark.parametrize("mount", [MOUNT, "init: true"])
