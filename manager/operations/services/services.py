@@ -405,7 +405,7 @@ def _go_back(
         return update_service(tx, op, stored.id, changed.spec, origin=Origin(Intent.GATED_ROLLBACK))
     changed.defers_ports = defers_ports(stored) and changed.spec.stopped
     changed.went_back = True
-    if changed.spec_version == stored.previous_spec_version:
+    if changed.spec_version == stored.previous_spec_version and rollback_volumes.has_previous(stored, tx):
         rollback_volumes.restore_previous(changed)
     admit_service(tx, op, origin, stored, changed)
     if changed.spec.SerializeToString(deterministic=True) != earlier:

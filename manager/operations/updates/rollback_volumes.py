@@ -5,6 +5,7 @@
 
 from collections.abc import Iterable
 
+from flota.manager.store import ReadTables
 from flota.specs.services.service_tasks import is_another
 from flota.v1.objects_pb2 import PreviousVolumes, Service, Task
 
@@ -22,6 +23,12 @@ def note_previous(changed: Service, stored: Service) -> None:
         changed.previous_volumes.CopyFrom(
             PreviousVolumes(renewals=stored.volume_renewals, implicit_volumes=stored.implicit_volumes)
         )
+
+
+def has_previous(service: Service, tables: ReadTables) -> bool:
+    """Whether the volumes of `previous_spec` still exist. If a user has removed one, the service keeps its own."""
+    names = service.previous_volumes.implicit_volumes.values()
+    return all(tables.nodes.by("volume", name) for name in names)
 
 
 def restore_previous(service: Service) -> None:

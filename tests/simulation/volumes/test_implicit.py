@@ -245,6 +245,19 @@ async def test_only_the_rollback_of_the_renewal_undoes_it(world):
 
 
 @story()
+async def test_a_rollback_keeps_the_new_volume_if_the_former_was_removed(world):
+    await world.write()
+    [former] = world.volumes
+    await world.edit(force, renews_volumes=True)
+    await world.write("2\n")
+    rows = world.rows
+    await next(one for one in world.machines if one.volumes.get(former)).volumes.remove(former)
+    await asyncio.sleep(10)
+    await world.do(services.roll_back_service, world.db)
+    assert (world.rows, rows.read_text()) == (rows, "2\n")
+
+
+@story()
 async def test_a_rollback_names_the_edited_files_that_the_update_has_replaced(world):
     await world.write()
     names = iter(["db.data.replaced-1"])
