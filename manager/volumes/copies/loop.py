@@ -311,4 +311,7 @@ class Copies(KeyedController[_Key]):
                     partial(promotion.replace_left_readers, home=home, former=former, now=now, rng=self._rng)
                 )
                 await self._nodes.set_aside(home, former)
+                await self._store.update(
+                    partial(promotion.replace_global_readers, home=home, former=former, now=self._clock.now())
+                )
             await self._store.update(partial(promotion.forget_former, home_id=home.id, former=former))

@@ -326,9 +326,16 @@ def replace_left_readers(tx: Transaction, home: VolumeHome, former: VolumeCopy, 
     """
     tasks = [task for task in tx.tasks.by("node", former.node_id) if not _writes_to([home], task)]
     readers = [task for task in tasks if any(one.id == home.id for one in homes_of(task, tx))]
-    why = f"volume {home.name} is now on {home.hostname}"
-    replace_tasks(tx, Group([home], tasks=readers), why, now, rng)
-    replace_readers(tx, former.node_id, [home.name], why, now)
+    replace_tasks(tx, Group([home], tasks=readers), _now_on(home), now, rng)
+
+
+def replace_global_readers(tx: Transaction, home: VolumeHome, former: VolumeCopy, now: float) -> None:
+    """Call it once the former directory is set aside. Until then, their replacements would mount it again."""
+    replace_readers(tx, former.node_id, [home.name], _now_on(home), now)
+
+
+def _now_on(home: VolumeHome) -> str:
+    return f"volume {home.name} is now on {home.hostname}"
 
 
 def forget_former(tx: Transaction, home_id: str, former: VolumeCopy) -> None:

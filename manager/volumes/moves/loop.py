@@ -11,6 +11,7 @@ from flota.manager.homes.placement import homes
 from flota.manager.loops.keyed_controller import KeyedController
 from flota.manager.loops.watch_loop import RETRY_DELAY
 from flota.manager.orchestrator.model.tasks import is_news_for_tasks
+from flota.manager.reports.availability import is_flapping, stable_from
 from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes.copies.kept_states import with_kept_states
@@ -98,7 +99,7 @@ class Moves(KeyedController[_Key]):
             awaited = reunions.target_of(group, self._store) or Node()
             group = reunions.without_stranded_readers(group, self._store)
             nodes = targets.in_order(group, snapshot, self._store, self._clock.now())
-            nodes.sort(key=lambda node: node.id != awaited.id)
+            nodes.sort(key=lambda node: node.id != awaited.id or is_flapping(node, self._clock.now()))
         for node in nodes:
             why = targets.misfit(group, node, snapshot, self._store)
             if why := why or await unmet_need(group.future, node, group.homes, self._store, self._nodes.check_task):
@@ -201,7 +202,7 @@ class Moves(KeyedController[_Key]):
                 if any(reunions.waits_after_failover(task, self._store) for task in group.future):
                     checks.append(now + _RECHECK_INTERVAL)
                 continue
-            at = retry_at(group)
+            at = max(retry_at(group), stable_from(only_target(group, self._store) or Node()))
             checks.append(min(at, now + _RECHECK_INTERVAL) if at > now else now + _RECHECK_INTERVAL)
             if at <= now:
                 ready.append(group)

@@ -6,6 +6,7 @@ import zlib
 from dataclasses import replace
 
 from flota.manager.operations.updates import update_status
+from flota.manager.reports.availability import stable_from
 from flota.rpc.errors import FlotaError
 from flota.specs.access.ownership import STACK
 from flota.specs.syntax.mounts import parse_mount
@@ -106,7 +107,9 @@ class Player:
         await asyncio.gather(*self._faults.values())
         self.promises.note("> the faults have ended")
         calm = 0
-        for _ in range(_RECOVERY + _CALM):
+        # No volume moves to a flapping node.
+        flapping = max(0, *(stable_from(node) - self.world.clock.now() for node in self.world.store.nodes))
+        for _ in range(int(flapping) + _RECOVERY + _CALM):
             await asyncio.sleep(1)
             absent = self.promises.absent()
             if (calm := 0 if absent else calm + 1) == _CALM:

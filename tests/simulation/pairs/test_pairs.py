@@ -61,6 +61,12 @@ def test_a_database_fails_over_without_its_reader_and_returns_to_the_readers_bin
     assert first is third is not second
 
 
+def test_a_database_returns_to_a_flapping_node_only_once_it_is_stable():
+    promises = play("db copied+cache 1; app reads+bind 1; power db 45 +70; power db 45 +70; power app 45 +0")
+    first, *_ = machines = machines_of("db", promises)
+    assert [one is first for one in machines] == [True, False, True, False, True]
+
+
 @pytest.mark.parametrize("kind", ["plain", "implicit", "shared-bind"])
 def test_a_database_stays_where_it_is_if_its_reader_can_follow(kind):
     promises = play(f"db copied+cache 1; app reads+{kind} 1; power db 45 +0")

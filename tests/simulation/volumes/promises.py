@@ -62,7 +62,8 @@ class Promises:
         self.programs.append(program)
         if is_release(program.task):
             return
-        mounts = [one for one in program.task.spec.container.mounts if not one.volume_driver.options]
+        written = (one for one in program.task.spec.container.mounts if not one.read_only)
+        mounts = [one for one in written if not one.volume_driver.options]
         paths = [program.machine.volumes.mountpoint(mount.source) / "rows" for mount in mounts]
         if not paths:
             return

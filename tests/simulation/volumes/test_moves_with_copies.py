@@ -252,6 +252,53 @@ async def test_a_global_reader_blocks_neither_a_move_nor_a_promotion(world, serv
     await has_followed(holder, 2)
 
 
+@pytest.mark.parametrize("is_held", [False, True])
+@with_volume("copies=2,every=5s,on-loss=copy,lease=8s")
+async def test_a_global_reader_on_a_former_home_is_replaced_once_its_directory_is_set_aside(world, service_id, is_held):
+    agent, [former] = await global_reader(world), machines(world, service_id)
+    former.cut()
+    await asyncio.sleep(40)
+    if is_held:
+        await former.volumes.hold("a container", Mount(type=Mount.TYPE_VOLUME, source="data"))
+    former.set()
+    await asyncio.sleep(30)
+    runs = len(world.runs(agent))
+    await asyncio.sleep(30)
+    assert (len(world.runs(agent)), bool(home(world).former_homes)) == (runs, is_held)
+    await former.volumes.release("a container")
+    await asyncio.sleep(20)
+    [reader] = (one for one in world.programs(agent) if one.machine is former)
+    assert reader.task.id in former.volumes.users("data")
+
+
+@pytest.mark.parametrize("more", [[], ["source=own,target=/own"]])
+@with_volume("copies=2,every=5s,on-loss=copy,lease=8s")
+async def test_a_database_that_fails_on_its_readers_node_goes_back_without_it(world, service_id, more):
+    [former], spec = machines(world, service_id), world.spec("dump")
+    spec.ClearField("endpoint")
+    spec.task.placement.constraints.append(f"node.id=={former.id}")
+    spec.task.container.mounts.extend(map(parse_mount, ["source=data,target=/data,readonly", *more]))
+    dump = await world.create(spec)
+    await asyncio.sleep(10)
+    await former.lose_power()
+    await asyncio.sleep(40)
+    former.boot()
+
+    async def crash(seconds):
+        for _ in range(seconds):
+            await asyncio.sleep(1)
+            for program in (one for one in world.programs(service_id) if one.machine is former):
+                former.kernel.end(program.task.id, 1)
+
+    await crash(200)
+    assert len(world.runs(service_id)) < 16, "the attempts have no backoff"
+    [data] = world.store.volume_homes.by("name", "data")
+    assert data.move.start_failure
+    assert [one.id for one in machines(world, service_id)] == [data.node_id] != [former.id]
+    await asyncio.sleep(200)
+    assert machines(world, service_id) == machines(world, dump) == [former]
+
+
 @with_volume("copies=2,every=5s", nodes=2)
 async def test_a_service_is_pointed_at_a_volume_that_has_moved_since_the_swarms_backup(world, service_id):
     [source], saved = machines(world, service_id), copy.deepcopy(home(world))
