@@ -1,6 +1,7 @@
 """Takes over the directories of a task's VOLUMEs and shipped files, and reports which of them hold files."""
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 
@@ -18,8 +19,8 @@ from flota.worker.tasks.status import StatusTracker
 
 # Seconds between checks. A single replica's first write is urgent, because its node may be lost at any time.
 _WHILE_EMPTY, _OTHERWISE = 0.5, 10.0
-# A pause is at least this many times as long as the check before it, which may search many files of the image.
-_PAUSE_FACTOR = 50
+# A pause is at least this many times as long as a check, which may search many files of the image.
+_PAUSE_FACTOR = 100
 # Seconds that the report of a task's end waits for the last check.
 _LAST_CHECK_TIMEOUT = 2.0
 
@@ -97,16 +98,17 @@ class KeptVolumes:
         if not prepared.knows_kept_volumes and not self._status.current.container.kept_volumes:
             with suppress(OSError, ContainerError):
                 await self._check(await asyncio.to_thread(self._files.kept_volumes, self._task()), prepared.image_id)
-        loop, pause = asyncio.get_running_loop(), 0.0
+        # The fastest of the last checks counts, so that a stall of the node does not delay the next one.
+        loop, durations = asyncio.get_running_loop(), deque([0.0], maxlen=3)
         while (status := self._status.current.container).kept_volumes or ending_volumes(status) or self._own_copies():
             is_single = self._task().HasField("inherited_volumes") or not prepared.knows_kept_volumes
             is_urgent = is_single and len(status.held_volumes) < len(status.kept_volumes)
-            await asyncio.sleep(max(pause, _WHILE_EMPTY if is_urgent else _OTHERWISE))
+            await asyncio.sleep(max(min(durations) * _PAUSE_FACTOR, _WHILE_EMPTY if is_urgent else _OTHERWISE))
             began = loop.time()
             await self._carry_over_others(prepared)
             await self._carry_over_shipped(prepared)
             await self._check_again()
-            pause = min((loop.time() - began) * _PAUSE_FACTOR, _OTHERWISE)
+            durations.append(loop.time() - began)
 
     async def _carry_over_others(self, prepared: PreparedTask) -> None:
         """Turn the VOLUMEs with files of the image into volumes, if the container was created without such."""

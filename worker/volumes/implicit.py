@@ -46,9 +46,10 @@ def has_writes(data: Path) -> bool:
     try:
         for folder, subfolders, names in walk(data):
             subfolders[:] = [name for name in subfolders if not (files and name == "__pycache__")]
-            for path in (os.path.relpath(f"{folder}/{name}", data) for name in names):
+            above = f"{os.path.relpath(folder, data)}/".removeprefix("./")
+            for name in names:
                 with suppress(FileNotFoundError):
-                    if _is_written(data / path, files.get(path)) and path not in (LIST, NEW):
+                    if _is_written(f"{folder}/{name}", files.get(above + name)) and above + name not in (LIST, NEW):
                         return True
     except OSError as error:
         # A program can nest folders deeper than a path reaches. They may hold files.
@@ -68,12 +69,12 @@ def has_edits(data: Path) -> bool:
         subfolders[:] = [name for name in subfolders if os.path.normpath(f"{above}/{name}") in folders]
         for path in (os.path.normpath(f"{above}/{name}") for name in names):
             with suppress(FileNotFoundError):
-                if path in files and _is_written(data / path, files[path]):
+                if path in files and _is_written(f"{data}/{path}", files[path]):
                     return True
     return False
 
 
-def _is_written(file: Path, known: Entry | None) -> bool:
+def _is_written(file: str, known: Entry | None) -> bool:
     status = os.lstat(file)
     is_known = known is not None and (known.size, known.mtime_ns) == (status.st_size, status.st_mtime_ns)
     return bool(status.st_size) and not is_known
