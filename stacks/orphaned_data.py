@@ -54,7 +54,9 @@ def deployed_storage(stack: str, services: Iterable[Service], nodes: Iterable[No
     names = {volume.name for node in nodes for volume in node.description.volumes}
     storage = DeployedStorage(volumes=sorted(name for name in names if name.startswith(f"{stack}_")))
     for service in services:
-        storage.services[service.spec.annotations.name].mounts.extend(service.spec.task.container.mounts)
+        deployed = storage.services[service.spec.annotations.name]
+        deployed.mounts.extend(service.spec.task.container.mounts)
+        deployed.written_paths.extend(sorted(service.implicit_volumes))
     return storage
 
 

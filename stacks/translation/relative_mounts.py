@@ -147,7 +147,7 @@ def translate_with_files(
     specs = {spec.annotations.name: spec for spec in stack.services}
     for bind in copies:
         spec = specs.get(scoped(name, bind.service))
-        if spec is not None and not keeps_shipped_files(spec):
+        if spec is not None and not _keeps_writes(bind, spec, storage or DeployedStorage()):
             warnings.append(_own_copy(bind, _ignored_data(bind, data, origin), spec, storage or DeployedStorage()))
         elif any(one.service != bind.service and _overlap(one.path, bind.path) for one in copies):
             warnings.append(_unshared_copy(bind))
@@ -160,6 +160,13 @@ def translate_with_files(
         with _blaming(data[path].location, data[path].shown):
             _add_subfolders(stack, path, binds)
     return stack
+
+
+def _keeps_writes(bind: _Bind, spec: ServiceSpec, storage: DeployedStorage) -> bool:
+    """Whether the next task gets the writes. A written volume stays in use, and its service stops first."""
+    deployed = storage.services.get(spec.annotations.name)
+    is_written = deployed is not None and normpath(bind.entry["target"]) in deployed.written_paths
+    return keeps_shipped_files(spec) or (is_written and has_one_replica(spec))
 
 
 def _is_shipped_already(bind: _Bind, stack: str, storage: DeployedStorage) -> bool:

@@ -1291,16 +1291,22 @@ class DeployedStorage(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         MOUNTS_FIELD_NUMBER: _builtins.int
+        WRITTEN_PATHS_FIELD_NUMBER: _builtins.int
         @_builtins.property
         def mounts(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Mount]: ...
+        @_builtins.property
+        def written_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """The paths of the service's written implicit volumes."""
+
         def __init__(
             self,
             *,
             mounts: _abc.Iterable[_types_pb2.Mount] | None = ...,
+            written_paths: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["mounts", b"mounts"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["mounts", b"mounts", "written_paths", b"written_paths"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

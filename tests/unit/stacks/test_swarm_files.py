@@ -14,6 +14,7 @@ from flota.stacks.compose.confidential import Confidential
 from flota.stacks.compose.dotenv import read_variables
 from flota.stacks.compose.interpolation import unset_except
 from flota.stacks.errors import ComposeError
+from flota.stacks.orphaned_data import deployed_storage
 from flota.stacks.translation.relative_mounts import translate_with_files
 from flota.stacks.translation.to_compose import service_tree
 from flota.templates import Template
@@ -194,3 +195,18 @@ def test_labels_of_traefik_1_are_one_warning_unless_the_stack_runs_traefik(image
 def test_labels_are_meant_for_the_stacks_own_traefik_on_any_port(proxy, is_traefik):
     app = "image: x, labels: ['traefik.http.routers.r.rule=Host(`a.b`)']"
     assert stack(f"services: {{app: {{{app}}}, proxy: {{{proxy}}}}}").behind_traefik == ["s_app"] * is_traefik
+
+
+@pytest.mark.parametrize(
+    ("deploy", "written", "is_noted"),
+    [
+        ("update_config: {order: start-first}", "/m", False),
+        ("update_config: {order: start-first}", "/other", True),
+        ("replicas: 2", "/m", True),
+    ],
+)
+def test_a_written_volume_reaches_the_next_task_of_a_single_replica(tmp_path, deploy, written, is_noted):
+    write(tmp_path, **{"app/index.js": "x"})
+    service = Service(spec={"annotations": {"name": "s_web"}}, implicit_volumes={written: "volume"})
+    warnings = shipped(tmp_path, "./app:/m", deploy, deployed_storage("s", [service], [])).warnings
+    assert any("do not reach the next task" in one for one in warnings) == is_noted
