@@ -85,7 +85,7 @@ def create_run_task(tx: Transaction, op: Operation, request: CreateRunTaskReques
     task = _new_task(tx, op, service, RUN_SLOTS, id, request.command, keeps_volumes=request.volumes)
     if request.volumes:
         mount_implicit(task, implicit_mounts(service))
-    leave_image_volumes_out(task, unshared_paths(service, tx))
+    leave_image_volumes_out(task, service, unshared_paths(service, tx))
     task.spec.container.tty, task.spec.container.open_stdin = request.tty, request.stdin
     _apply(request.process, task.spec.container)
     if not request.detach:

@@ -10,7 +10,7 @@ from flota.manager.homes.preflight import forecast
 from flota.manager.homes.states import lineages
 from flota.manager.operations.admission.change import Change
 from flota.manager.operations.admission.image_volumes import paths_with_own_files
-from flota.manager.operations.updates.rollback_volumes import left_by_renewal, replaced_by
+from flota.manager.operations.updates.rollback_volumes import left_by_renewal, left_given_up, replaced_by
 from flota.manager.store import ReadTables
 from flota.specs.access.passwords import hidden
 from flota.specs.constraints import placement_selects
@@ -40,12 +40,15 @@ def _about_volumes(text: str, remedy: str, severity: Severity = Severity.WARNING
     return Finding(text, severity, remedy=remedy, key="volumes")
 
 
-def ended_files(tables: ReadTables, change: Change) -> Iterator[Finding]:
-    """Describe the files in an image's VOLUME that a removal deletes, and the volumes that it leaves."""
+def ended_files(tables: ReadTables, change: Change, *, with_volumes: bool = False) -> Iterator[Finding]:
+    """Describe the files in an image's VOLUME that a removal deletes, and the volumes that it leaves.
+
+    The removal of a stack `with_volumes` names each volume later, when it deletes or keeps it.
+    """
     if change.before is not None and change.after is None:
         for path in paths_with_own_files(tables, change.before):
             yield Finding(f"the files in its image's VOLUME {path} are deleted with it")
-        for path, name in sorted(change.before.implicit_volumes.items()):
+        for path, name in () if with_volumes else sorted(change.before.implicit_volumes.items()):
             remedy = "to delete them: " + offer(f"flota volume rm {shell_words(name)}")
             yield Finding(f"its files in {path} stay in volume {name}", remedy=remedy, key="volumes")
 
@@ -56,6 +59,7 @@ def restored_files(tables: ReadTables, before: Service, after: Service) -> Itera
     left = left_by_renewal(before, after)
     if after.went_back and is_another(before.spec.task, after.spec.task):
         left += replaced_by(before, tables.tasks.by("service", before.id))
+    left += left_given_up(after, tables)
     yield from (Finding(text, key="volumes") for text in left)
     if (holder := image_volumes.holder_of(before, tables) if after.implicit_volumes else None) is None:
         return

@@ -16,9 +16,12 @@ from flota.v1.specs_pb2 import ServiceSpec
 
 
 async def of_changes(
-    tx: Transaction, op: Operation, changes: Sequence[Change], *, is_deploy: bool = False
+    tx: Transaction, op: Operation, changes: Sequence[Change], *, is_deploy: bool = False, with_volumes: bool = False
 ) -> list[Finding]:
-    """Check changes that `tx` already contains. A deploy also passes the services that it leaves unchanged."""
+    """Check changes that `tx` already contains. A deploy also passes the services that it leaves unchanged.
+
+    `with_volumes` says that the volumes of the removed services are deleted next.
+    """
     changed: list[Change] = []
     before: dict[str, ServiceSpec] = {}
     specs: dict[str, ServiceSpec | None] = {}
@@ -34,7 +37,7 @@ async def of_changes(
         # Yield first, because the caller has just spent this turn of the event loop on the change itself.
         await asyncio.sleep(0)
         with checking(f"the change of service {change.name}", findings.append):
-            texts = list(_of_change(tx, change, specs, is_deploy))
+            texts = list(_of_change(tx, change, specs, is_deploy, with_volumes))
             await asyncio.sleep(0)
             texts += await data.of_tasks(tx, change)
             findings += [Finding.of(text).but(service=change.name) for text in texts]
@@ -58,11 +61,13 @@ async def of_changes(
     return by_severity(findings)
 
 
-def _of_change(tx: Transaction, change: Change, specs: forecast.Changes, is_deploy: bool) -> Iterator[str]:
+def _of_change(
+    tx: Transaction, change: Change, specs: forecast.Changes, is_deploy: bool, with_volumes: bool
+) -> Iterator[str]:
     before, after = change
     if before is not None:
         yield from data.ended_protection(before.spec, None if after is None else after.spec, specs.values())
-        yield from data.ended_files(tx, change)
+        yield from data.ended_files(tx, change, with_volumes=with_volumes)
         yield from data.released_addresses(before, None if after is None else after.spec)
     if after is None:
         return

@@ -8,7 +8,7 @@ import structlog
 
 from flota.base.background import cancel
 from flota.specs.task_states import is_canary, is_replica
-from flota.specs.volumes.image_volumes import is_shipped, target_of
+from flota.specs.volumes.image_volumes import ending_volumes, is_shipped, target_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.runtime.container import ContainerError
@@ -74,9 +74,17 @@ async def hand_on_writes(task: Task, status: TaskStatus, files: Files) -> None:
 
 
 async def save_left_files(task: Task, status: TaskStatus, files: Files) -> dict[str, str]:
-    """Save the files that an ended command has left in place of volumes. Return `ContainerStatus.left_files`."""
+    """Save the files that an ended command has left in place of volumes. Return `ContainerStatus.left_files`.
+
+    Those in place of a named volume get a new volume. The others are merged into one for each path, because every
+    release may leave a log or a cache there.
+    """
     directories: dict[str, str] = {}
+    for_named: set[str] = set()
     volumes = {}
+    if task.HasField("left_image_volumes") and ending_volumes(status.container):
+        with suppress(OSError):
+            directories |= await asyncio.to_thread(files.left_in_image_volumes, task)
     for index in sorted(task.left_out_volumes):
         target = task.spec.container.mounts[index].target
         if is_shipped(task.spec.container.mounts[index]):
@@ -89,11 +97,15 @@ async def save_left_files(task: Task, status: TaskStatus, files: Files) -> dict[
             continue
         # The container may never have been created.
         with suppress(OSError):
-            directories |= await asyncio.to_thread(files.left_directories, task.id, index, target)
+            directories |= (found := await asyncio.to_thread(files.left_directories, task.id, index, target))
+            for_named.update(found if task.left_out_volumes[index] else ())
     for path, directory in directories.items():
-        name = name_for(task, status.timestamp.ToDatetime(), directory)
         try:
-            await files.save_directory(directory, name, labels_for(task, path, None))
+            if path in for_named:
+                name = name_for(task, status.timestamp.ToDatetime(), directory)
+                await files.save_directory(directory, name, labels_for(task, path, None))
+            else:
+                name = await files.merge_directory(task, path, directory)
         except (ContainerError, OSError) as error:
             _log.error("cannot save a command's files", task=task.id, path=path, reason=str(error))
             name = ""

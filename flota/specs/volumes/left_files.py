@@ -2,6 +2,7 @@
 
 from flota.specs.messages.diagnostics import Diagnostic, flag
 from flota.specs.task_states import is_release
+from flota.specs.volumes.kept_names import is_merged
 from flota.v1.objects_pb2 import Task
 
 
@@ -12,7 +13,8 @@ def about_left_files(task: Task) -> list[Diagnostic]:
     lacked = {mounts[index].target: name for index, name in task.left_out_volumes.items() if index < len(mounts)}
     warnings = []
     for path, volume in sorted(task.status.container.left_files.items()):
-        fate = f"they are in the new volume {volume}" if volume else "its node could not keep them"
+        place = f"volume {volume}" if is_merged(volume) else f"the new volume {volume}"
+        fate = f"they are in {place}" if volume else "its node could not keep them"
         text = Diagnostic.of(f"the service does not see the files that {command} left at {path}: {fate}")
         if lacked.get(path) and not is_release(task):
             text += "; " + flag("--volumes") + f" mounts volume {lacked[path]} there"

@@ -251,7 +251,7 @@ class Submission:
             past = revisions(self.store, self.name)
             changes = await asyncio.to_thread(removal_changes, state, self.options.detach, past, with_volumes)
             tx = await self._try(state, changes)
-            findings = await of_changes(tx, self.op, await asyncio.to_thread(changes_in, tx))
+            findings = await of_changes(tx, self.op, await asyncio.to_thread(changes_in, tx), with_volumes=with_volumes)
             await self._accept(run, state, changes, limited(findings))
 
     @property

@@ -82,7 +82,20 @@ def written_volumes(service: Service, tables: ReadTables) -> dict[str, str]:
             mount is None or not (_is_mounted(path, holder) or NAMED + mount.source == directory)
         ):
             found[path] = directory.removeprefix(NAMED)
-    return {path: name for path, name in found.items() if _may_report(holder, name)}
+    recorded = service.implicit_volumes
+    return {path: name for path, name in found.items() if recorded.get(path) == name or _may_report(holder, name)}
+
+
+def given_up_volumes(service: Service, tables: ReadTables) -> dict[str, str]:
+    """Return by path the latest written volumes that the service's spec does without."""
+    found = {**service.given_up_volumes, **service.implicit_volumes}
+    # The task may have written first while it stopped.
+    if (holder := holder_of(service, tables)) is not None:
+        for path in paths_at_risk(holder, holder.spec):
+            name = holder.status.container.kept_volumes.get(path, "").partition(NAMED)[2]
+            if name and _may_report(holder, name):
+                found[path] = name
+    return {path: name for path, name in found.items() if is_given_up(path, service.spec.task.container.mounts)}
 
 
 def _may_report(task: Task, name: str) -> bool:
@@ -116,10 +129,12 @@ def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> Inherit
     )
     left.may_start_empty = bool(service.implicit_volumes) and are_caches(service.spec)
     left.keeps_shipped_files = makes_volumes and keeps_shipped_files(service.spec)
-    if holder is None:
-        # The record outlasts the tasks, which a recovered swarm lacks.
-        left.held[:] = sorted(path for path in service.implicit_volumes if not is_given_up(path, spec.container.mounts))
-        left.directories.update({path: NAMED + service.implicit_volumes[path] for path in left.held})
+    # The record outlasts the tasks, which a recovered swarm lacks. After a rollback, it has what the holder gave up.
+    lacked = (
+        one for one in service.implicit_volumes if holder is None or is_given_up(one, holder.spec.container.mounts)
+    )
+    left.held[:] = sorted(path for path in lacked if not is_given_up(path, spec.container.mounts))
+    left.directories.update({path: NAMED + service.implicit_volumes[path] for path in left.held})
     if holder is None or not (status := holder.status.container).kept_volumes:
         return left
     is_update = is_another(holder.spec, spec) and not (service.went_back or is_rolling_back(service))
@@ -130,7 +145,7 @@ def inheritance(service: Service, spec: TaskSpec, tables: ReadTables) -> Inherit
         is_unmounted = is_update and _is_mounted(path, holder) and mount_at(path, spec.container.mounts) is None
         if not is_unmounted and not is_given_up(path, spec.container.mounts) and not _is_saved(path, holder):
             left.directories[path] = directory
-    left.held[:] = sorted(set(status.held_volumes) & set(left.directories))
+    left.held[:] = sorted({*left.held, *status.held_volumes} & set(left.directories))
     is_own = any(
         not one.startswith(NAMED) or (makes_volumes and not _is_mounted(path, holder))
         for path, one in left.directories.items()

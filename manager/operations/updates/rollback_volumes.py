@@ -1,12 +1,16 @@
 """What a rollback does to a service's implicit volumes. Pure.
 
 `--renew-anon-volumes` is a part of one update, so the rollback of that update undoes it. No other rollback does.
+A volume that a mount has given up returns with any rollback that takes this mount away.
 """
 
 from collections.abc import Iterable
 
 from flota.manager.store import ReadTables
+from flota.specs.rollout.updates import is_rolling_back
+from flota.specs.services.replicas import has_one_replica
 from flota.specs.services.service_tasks import is_another
+from flota.specs.volumes.image_volumes import is_given_up, mount_at
 from flota.v1.objects_pb2 import PreviousVolumes, Service, Task
 
 
@@ -44,6 +48,31 @@ def left_by_renewal(before: Service, after: Service) -> list[str]:
     """Name the written volumes that a renewal, or its rollback, leaves."""
     left = before.implicit_volumes.items() if before.volume_renewals != after.volume_renewals else ()
     return [f"new tasks start without its files in {path}, which stay in volume {name}" for path, name in sorted(left)]
+
+
+def _uncovered(service: Service, tables: ReadTables) -> dict[str, str]:
+    """The given-up volumes that still exist, and that the spec no longer replaces."""
+    mounts, given_up = service.spec.task.container.mounts, service.given_up_volumes.items()
+    return {
+        path: name for path, name in given_up if not is_given_up(path, mounts) and any(tables.nodes.by("volume", name))
+    }
+
+
+def regained(service: Service, tables: ReadTables) -> dict[str, str]:
+    """Return by path the given-up volumes that the service uses again, as it has been rolled back."""
+    if not (service.went_back or is_rolling_back(service)) or not has_one_replica(service.spec):
+        return {}
+    mounts = service.spec.task.container.mounts
+    return {path: name for path, name in _uncovered(service, tables).items() if mount_at(path, mounts) is None}
+
+
+def left_given_up(after: Service, tables: ReadTables) -> list[str]:
+    """Name the given-up volumes that the service does not get back, although the change keeps writes at their paths."""
+    left = _uncovered(after, tables).items() - regained(after, tables).items()
+    return [
+        f"new tasks start without its former files in {path}, which stay in volume {name}"
+        for path, name in sorted(left)
+    ]
 
 
 def replaced_by(service: Service, tasks: Iterable[Task]) -> list[str]:

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from flota.manager.homes.placement import image_volumes
 from flota.manager.operations.changes import Group
+from flota.manager.operations.updates.rollback_volumes import regained
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.orchestrator.supervision.slots import drop
 from flota.specs import features
@@ -28,11 +29,16 @@ def follow(service: Service, tasks: Sequence[Task], world: World) -> list[Group]
         keeps_shipped_files(service.spec)
         or any(one.status.container.kept_volumes or ending_volumes(one.status.container) for one in tasks)
     )
-    if not (has_volumes or service.implicit_volumes) or not features.supports(world.cluster, features.IMPLICIT_VOLUMES):
+    has_record = service.implicit_volumes or service.given_up_volumes
+    if not (has_volumes or has_record) or not features.supports(world.cluster, features.IMPLICIT_VOLUMES):
         return []
     changed = copy.deepcopy(service)
+    changed.implicit_volumes.update(regained(service, world.tables))
+    written = image_volumes.written_volumes(changed, world.tables)
     changed.ClearField("implicit_volumes")
-    changed.implicit_volumes.update(image_volumes.written_volumes(service, world.tables))
+    changed.implicit_volumes.update(written)
+    changed.ClearField("given_up_volumes")
+    changed.given_up_volumes.update(image_volumes.given_up_volumes(service, world.tables))
     replicas = [one for one in tasks if is_replica(one) and one.desired_state != TaskState.TASK_STATE_REMOVE]
     holder = image_volumes.holder_of(service, world.tables)
     writes: list[Service | Task] = [changed] if changed != service else []

@@ -2449,7 +2449,7 @@ class ContainerStatus(_message.Message):
 
     @_builtins.property
     def left_files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """For a command that has ended, by the path of a volume that it lacked: the new volume that has the files which it
+        """For a command that has ended, by the path of a volume that it lacked: the volume that has the files which it
         left there. The name is empty if the node could not save them.
         """
 

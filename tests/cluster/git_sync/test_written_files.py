@@ -148,6 +148,30 @@ def test_no_task_sees_the_list_of_shipped_files(make_lab, tmp_path: Path) -> Non
     assert ".flota-files/list" in shop.files("shop_app")
 
 
+def test_neither_a_command_nor_a_rollback_drops_files(make_lab, tmp_path: Path) -> None:
+    m1 = make_lab(1, 0).nodes["m1"]
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN mkdir -m 777 /data && echo 1 >/data/seed\nVOLUME /data\n")
+    m1.flota("image", "build", "--network", "none", "-t", "web:1", str(tmp_path))
+    shop = Project(m1, tmp_path)
+    shop.write(**{"app/release": "mkdir /app/__pycache__; echo $V | tee /app/__pycache__/a.pyc /data/log$V"})
+    shop.text += "    x-flota: {release_command: sh /app/release}\n"
+    for change in (("busybox:latest", "web:1"), ("V=1", "V=2")):
+        said = shop.deploy(*change)
+        assert ("left at /data" in said, "left at /app" in said) == (True, False)
+    assert "left at /app" in m1.exec(["flota", "run", "shop_web", "sh", "-c", "echo 1 >/app/left"]).stderr
+    assert (len(shop.volumes(".saved-")), shop.files(".saved-")) == (2, {"log1": "1", "log2": "2", "left": "1"})
+
+    shop.run("echo photo >/app/upload; echo row >>/shop.db")
+    wait_until(shop.is_tied, "the record", 60, step=1)
+    assert "do not reach the next task" not in shop.deploy("monitor: 500ms", "monitor: 500ms, order: start-first")
+    shop.deploy('"./shop.db:/shop.db"', '"./shop.db:/shop.db:ro"')
+    assert shop.run("cat /shop.db") == "1"
+    m1.flota("stack", "rollback", "shop")
+    assert shop.run("cat /app/upload /shop.db") == "photo 1 row"
+    assert "stay in volume" not in m1.exec(["flota", "stack", "rm", "--volumes", "shop"]).stderr
+    assert not shop.volumes("shop")
+
+
 @pytest.mark.needs("root")
 def test_the_writes_stay_in_a_user_namespace(make_lab, tmp_path: Path) -> None:
     (ids := tmp_path / "ids").write_text("containers:1000000:65536\n")

@@ -1,6 +1,7 @@
 """`stack rm` stops a service after the services that depend on it."""
 
 import asyncio
+import copy
 
 import pytest
 
@@ -36,6 +37,20 @@ async def test_dependents_stop_first_across_failovers(detach):
             await world.change_leader()
             await asyncio.sleep(10)
         assert not world.running()
+
+
+@pytest.mark.parametrize("with_volumes", [False, True])
+@virtual
+async def test_an_implicit_volume_is_said_to_stay_only_if_it_does(with_volumes):
+    async with followed() as world:
+        await world.submit("ApplyStack", DeployInput(spec=world.servers.stack_of(FILE)))
+        await asyncio.sleep(30)
+        service = copy.deepcopy(world.store.services.by_name("shop_db"))
+        service.implicit_volumes["/data"] = "shop_db.data-0123456789ab"
+        await world.store.update(lambda tx: tx.update(service))
+        control = Control(world.store, world.clock, world.rng, list)
+        answer = await control.RemoveStack(RemoveStackRequest(name="shop", with_volumes=with_volumes), None)
+        assert ("stay in volume shop_db.data-" in str(world.store.stack_runs.get(answer.run_id))) != with_volumes
 
 
 def test_cycles_and_missing_dependencies_do_not_prevent_the_removal():

@@ -8,11 +8,11 @@ import pytest
 
 from flota.manager.access.owners import caller_of
 from flota.manager.operations import Operations
-from flota.manager.operations.admission.proposal import Origin
+from flota.manager.operations.admission.proposal import Intent, Origin
 from flota.manager.operations.services import services
 from flota.specs.rollout.updates import is_rolled_back
 from flota.specs.syntax.mounts import parse_mount
-from flota.v1.types_pb2 import UpdateConfig
+from flota.v1.types_pb2 import NodeAvailability, UpdateConfig
 from flota.v1.users_pb2 import Owner
 from tests.simulation.orchestration.homes import DRAIN, set_swarm
 from tests.simulation.scenes import in_scene
@@ -126,6 +126,14 @@ def new_image(spec):
 
 def drop_volume(spec):
     spec.task.container.image = WITHOUT_VOLUME
+
+
+def give_up(spec):
+    spec.task.container.mounts.append(parse_mount("type=tmpfs,target=/data"))
+
+
+def take_back(spec):
+    del spec.task.container.mounts[:]
 
 
 def rolls_back(spec):
@@ -242,6 +250,42 @@ async def test_only_the_rollback_of_the_renewal_undoes_it(world):
         assert world.rows.read_text() == rows
     assert "volume" not in await world.fail_update(new_image)
     assert world.rows.read_text() == "2\n"
+
+
+@pytest.mark.parametrize("way", ["by hand", "of a stack", "after a failure"])
+@story()
+async def test_a_rollback_returns_to_a_volume_that_was_given_up(world, way):
+    await world.write()
+    world.promises.started = world.promises.programs.append
+    former, home = world.rows, world.home
+    if way == "after a failure":
+        await world.fail_update(give_up)
+    else:
+        await world.edit(give_up)
+        await world.drain()
+        await world.set_availability(home.id, NodeAvailability.NODE_AVAILABILITY_ACTIVE)
+    if way == "by hand":
+        await world.do(services.roll_back_service, world.db)
+    elif way == "of a stack":
+        await world.edit(force)
+        await world.edit(take_back, intent=Intent.STACK_ROLLBACK)
+    assert (world.rows, former.read_text()) == (former, "1\n")
+    await world.drain()
+    assert world.rows.read_text() == "1\n"
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+@story()
+async def test_a_given_up_volume_returns_neither_with_an_update_nor_once_it_is_removed(world, is_removed):
+    await world.write()
+    world.promises.started = world.promises.programs.append
+    former, home, [name] = world.rows, world.home, world.volumes
+    await world.edit(give_up)
+    if is_removed:
+        await home.volumes.remove(name)
+        await asyncio.sleep(30)
+    await (world.do(services.roll_back_service, world.db) if is_removed else world.edit(take_back))
+    assert (world.rows.exists(), former.exists()) == (False, not is_removed)
 
 
 @story()

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from flota.base.background import in_thread
 from flota.base.files.path_checks import is_dir, lexists
@@ -67,6 +67,22 @@ class KeptFiles:
         """
         found = left_files.directories_with_files(self._directories.paths(container_id), number, target)
         return {path: f"{container_id}/volumes/{name}" for path, name in found.items()}
+
+    def left_in_image_volumes(self, task: Task) -> dict[str, str]:
+        """Likewise for the VOLUMEs that `Task.left_image_volumes` selects. Blocks. Raises OSError."""
+        volumes = image_volumes.of_running(task, self._directories.paths(task.id), with_image_files=True)
+        found: dict[str, str] = {}
+        for path, directory in volumes.items():
+            if not any(PurePosixPath(path).is_relative_to(one) for one in task.left_image_volumes.disposable):
+                found |= self.left_directories(task.id, int(PurePosixPath(directory).name), path)
+        return found
+
+    async def merge_directory(self, task: Task, path: str, directory: str) -> str:
+        """Move a command's files into the saved volume for that path, and return it. Raises OSError, ContainerError."""
+        data, name = self._data(directory), saved.merged_name(task, path)
+        await in_thread(left_files.drop_unwritten, self._directories.paths(task.id), path, data)
+        await written_copies.merge_into(self._volumes, data, name, saved.labels_for(task, path, None))
+        return name
 
     async def save_directory(self, directory: str, name: str, labels: Mapping[str, str]) -> None:
         """Move a directory into a new named volume. Raises OSError, ContainerError."""

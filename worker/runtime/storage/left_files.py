@@ -18,19 +18,27 @@ def directories_with_files(paths: ContainerPaths, number: int, target: str) -> d
 
     Return the number of each directory that has some, by its path in the container. Raises OSError.
     """
-    volumes, created_at = paths.state / "volumes", Record.written_at(paths.bundle)
+    volumes = paths.state / "volumes"
     target = mount_config.target(target)
     directories = {target: volumes / str(number) / "_data"}
     for mount in json.loads(paths.config.read_text())["mounts"]:
         source = Path(mount.get("source", ""))
         if source.is_relative_to(volumes) and mount["destination"].startswith(f"{target}/"):
             directories[mount["destination"]] = source
-    found = {}
-    for path, data in directories.items():
-        content = rootfs_paths.resolve(paths.rootfs, path)
-        if any(_is_written(file.lstat(), content / file.relative_to(data), created_at) for file in _files(data)):
-            found[path] = data.parent.name
-    return found
+    return {path: data.parent.name for path, data in directories.items() if any(_written(paths, path, data))}
+
+
+def drop_unwritten(paths: ContainerPaths, path: str, data: Path) -> None:
+    """Delete the image's files and Python's cache from the directory of the VOLUME at `path`. Raises OSError."""
+    written = set(_written(paths, path, data))
+    for folder, _, names in path_checks.walk(data):
+        for file in {Path(folder, name) for name in names} - written:
+            file.unlink()
+
+
+def _written(paths: ContainerPaths, path: str, data: Path) -> Iterator[Path]:
+    content, created_at = rootfs_paths.resolve(paths.rootfs, path), Record.written_at(paths.bundle)
+    return (file for file in _files(data) if _is_written(file.lstat(), content / file.relative_to(data), created_at))
 
 
 def _files(data: Path) -> Iterator[Path]:

@@ -30,12 +30,17 @@ async def save(
     await in_thread(_set_apart, mount, number, paths)
     directories = await in_thread(matching, paths.state, f"{UNSAVED}{number}-*")
     for directory in directories:
-        await volumes.create(name, Driver(), labels or {})
-        async with volumes.lock(name):
-            conflict = await in_thread(_conflict, volumes, name, is_implicit=labels is None)
-            await in_thread(_merge, directory, volumes.mountpoint(name), conflict)
-        volumes.changed()
+        await merge_into(volumes, directory, name, labels)
     return bool(directories)
+
+
+async def merge_into(volumes: Volumes, directory: Path, name: str, labels: Mapping[str, str] | None) -> None:
+    """Move a directory's files into a volume, and delete the directory. Raises ContainerError, OSError."""
+    await volumes.create(name, Driver(), labels or {})
+    async with volumes.lock(name):
+        conflict = await in_thread(_conflict, volumes, name, is_implicit=labels is None)
+        await in_thread(_merge, directory, volumes.mountpoint(name), conflict)
+    volumes.changed()
 
 
 def _conflict(volumes: Volumes, name: str, *, is_implicit: bool) -> Conflict:

@@ -12,11 +12,12 @@ import flota.specs
 import flota.stacks
 import flota.worker
 from flota.admin.upgrade.image_volumes import warn_of_kept_writes
+from flota.manager.findings.data import restored_files
 from flota.manager.operations.admission.image_volumes import FilesAtRisk
 from flota.manager.operations.services import services
-from flota.manager.orchestrator.model.tasks import leave_image_volumes_out
+from flota.manager.orchestrator.model.tasks import leave_image_volumes_out, make_command
 from flota.specs.volumes.shipped_files import disposable_writes, keeps_shipped_files
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from tests.unit.manager.control.users import copy, spec
 
 SHIPPED = "type: TYPE_IMAGE source: 'files:1' target: '/app' image_writable: true"
@@ -73,10 +74,40 @@ def test_a_cache_is_offered_only_without_a_copied_volume(copies, is_offered):
     assert ("lost_after" in disposable_writes(service)) == is_offered
 
 
-def test_a_command_keeps_its_own_copy_and_has_its_writes_saved():
-    task = Task(spec=spec("web", text()).task)
-    leave_image_volumes_out(task, ["/app"])
-    assert (task.spec, dict(task.left_out_volumes)) == (spec("web", text()).task, {0: ""})
+@pytest.mark.parametrize("written", [[], ["/app"]])
+def test_a_command_keeps_its_own_copy_and_has_its_writes_saved(written):
+    service = Service(spec=spec("web", text()))
+    leave_image_volumes_out(task := Task(spec=service.spec.task), service, written)
+    assert (task.spec, dict(task.left_out_volumes)) == (service.spec.task, {0: ""})
+
+
+@pytest.mark.parametrize(
+    ("wanted", "has_copy_saved", "disposable"),
+    [
+        (text(), True, []),
+        (text(rest=TWO), True, None),
+        (text(rest="replicated_job {}"), False, None),
+        (text(READ_ONLY), False, []),
+        (text("type: TYPE_VOLUME target: '/data'"), False, ["/data"]),
+        (text("type: TYPE_VOLUME source: 'a' target: '/data' volume_on_loss: ON_LOSS_EMPTY"), False, ["/data"]),
+    ],
+)
+def test_a_commands_files_are_saved_only_where_those_of_the_tasks_are_kept(wanted, has_copy_saved, disposable):
+    service = Service(spec=spec("web", wanted))
+    make_command(task := Task(spec=service.spec.task), ["migrate"])
+    leave_image_volumes_out(task, service, [])
+    found = task.left_image_volumes.disposable if task.HasField("left_image_volumes") else None
+    assert (bool(task.left_out_volumes), found) == (has_copy_saved, disposable)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "went_back", "is_named"),
+    [(text(), True, False), (text(), False, True), (text(rest=TWO), True, True), (text(READ_ONLY), False, False)],
+)
+def test_a_given_up_volume_is_named_if_it_does_not_return(wanted, went_back, is_named):
+    service = Service(spec=spec("web", wanted), went_back=went_back, given_up_volumes={"/app": "former"})
+    tables = Mock(**{"nodes.by.return_value": [Node()], "tasks.by.return_value": []})
+    assert any("stay in volume former" in one for one in restored_files(tables, service, service)) == is_named
 
 
 @pytest.mark.parametrize(
