@@ -83,16 +83,16 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         (note,) = followed.stderr.splitlines()
         assert note.startswith("Note: compose.yml:4: .env sets VERSION")
         assert shop.flota("stack", "ls", "--format", "{{.Name}} {{.Commit}} {{.State}}") == f"shop {first} synced\n"
-        assert (shop.variables(), shop.flota("exec", "shop_built", "cat", "/page")) == (["VERSION=1"], "one\n")
+        assert (shop.variables(), shop.flota("exec", "shop_built", "cat", "/page")) == (["HOME", "VERSION=1"], "one\n")
         assert f"git: commit {first} of branch main of {shop.url}" in shop.flota("service", "explain", "shop_web")
         built = shop.tasks("built")
         check_image_is_kept_from_another_stack(shop)
 
         shop.runs(shop.repository.commit({".env": "VERSION=2\n"}, "--amend"))
-        assert (shop.variables(), shop.tasks("built")) == (["VERSION=2"], built)
+        assert (shop.variables(), shop.tasks("built")) == (["HOME", "VERSION=2"], built)
 
         assert "non-zero exit" in shop.fails(shop.repository.commit({".env": "VERSION=3\nCOMMAND=false\n"}))
-        assert (shop.variables(), shop.tasks("built")) == (["VERSION=2"], built)
+        assert (shop.variables(), shop.tasks("built")) == (["HOME", "VERSION=2"], built)
         web = shop.tasks("web")
         privileged = {
             ".env": "VERSION=2\n",
@@ -115,14 +115,15 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         shop.until("it is undone", lambda status: not status.drift and len(shop.tasks("web")) == 1)
 
         assert shop.as_operator("stack", "suspend", "shop").stdout == "Stack shop is suspended\n"
-        last = shop.repository.commit({"compose.yml": COMPOSE.replace("[VERSION, HOME]", "[VERSION=$A$B], dns: a")})
+        warned = COMPOSE.replace("[VERSION, HOME]", "[VERSION=$A$B], depends_on: [nobody]")
+        last = shop.repository.commit({"compose.yml": warned})
         shop.as_operator("secret", "create", "shop_env", "-", input="A=4\n")
         flags = ("--git", shop.url, "--every", "1s", "--env-secret", "shop_env", "--env", "B=2")
         assert "is suspended" in shop.as_operator("stack", "follow", "shop", *flags).stdout
         resumed = shop.as_operator("stack", "resume", "shop")
-        assert (f"runs commit {last}" in resumed.stdout, "DNS server" in resumed.stderr) == (True, True), resumed
+        assert (f"runs commit {last}" in resumed.stdout, "nobody" in resumed.stderr) == (True, True), resumed
         assert shop.variables() == ["VERSION=42"]
-        assert "DNS server" in shop.flota("stack", "history", "--format", "{{.Warnings}}", "shop")
+        assert "nobody" in shop.flota("stack", "history", "--format", "{{.Warnings}}", "shop")
         shop.flota("stack", "rm", "shop")
         assert shop.flota("stack", "ls", "--format", "{{.Name}}") == ""
         wait_until(lambda: not list(swarm.lab.nodes["m1"].disk.glob("flota/checkouts/*")), "the trees are deleted")

@@ -74,7 +74,7 @@ def read(tmp_path: Path, git_url: str):
         ({"compose.yml": WEB % "secrets: [a]" + "secrets: {a: {environment: PATH}}"}, "PATH is not set"),
         ({"compose.yml": "\n" + WEB % "user: $WHO"}, "compose.yml:2: the variable WHO is not set"),
         ({"compose.yml": WEB % "env_file: a.env", "a.env": "\n\nA=$B"}, "a.env:3: the variable B is not set"),
-        ({"compose.yml": WEB % "", ".env": "A=$B"}, ".env:1: the variable B is not set"),
+        ({"compose.yml": WEB % "user: $A", ".env": "A=$B"}, ".env:1: the variable B is not set"),
         ({"compose.yml": "include: [a/b.yml]", "a/b.yml": WEB % "user: $WHO"}, "a/b.yml:1: the variable WHO"),
     ],
 )
