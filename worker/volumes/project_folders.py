@@ -41,7 +41,7 @@ class ProjectFolders:
             with Closing(_open(path)) as folder:
                 status = os.fstat(folder)
                 is_same = note.read_text() == str(status.st_ino) and not status.st_uid
-                if is_same and not any(files for _, _, files, _ in os.fwalk(dir_fd=folder)):
+                if is_same and not any(files for _, _, files in path_checks.walk(path)):
                     if not uid:
                         return
                     os.fchown(folder, uid, gid)

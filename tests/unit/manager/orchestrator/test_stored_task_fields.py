@@ -35,16 +35,17 @@ def test_a_new_task_has_the_settings_of_its_service():
         task=none web=has-image-limit | image_limits=1-entry
 
         # A job's task is to complete, and records its run. A global task has a node instead of a slot.
-        task=none web=job    | desired_state=COMPLETE job_iteration=1
-        task=none web=global | node_id=n1; clears slot
+        task=none web=job    | desired_state=COMPLETE job_iteration=1; clears makes_volumes
+        task=none web=global | node_id=n1; clears makes_volumes slot
 
         # A canary records the gate's attempt and starts on trial. Autoscaling does not measure it.
-        task=old web=canary-stage,gate-attempt-4,scales-by-cpu | gate_attempt=4 kind=CANARY on_trial slot=canary-1
+        task=old web=canary-stage,gate-attempt-4,scales-by-cpu
+            | gate_attempt=4 kind=CANARY on_trial slot=canary-1; clears makes_volumes
 
         # A release task runs the release command once, without hooks or a health check.
         task=none web=release-stage,gate-attempt-4,post-start-hook
             | args=['migrate'] desired_state=COMPLETE gate_attempt=4 healthcheck.test=['NONE'] kind=RELEASE_COMMAND
-            restart.condition=NONE slot=release
+            restart.condition=NONE slot=release; clears makes_volumes
 
         # A release task that only runs pre_start steps keeps the service's arguments.
         task=none web=enters-release-stage,pre-start-step,argument-serve | args=['serve'] *
