@@ -43,7 +43,7 @@ class DockerHost:
         (folder / "bin").mkdir()
         (folder / "bin/docker").symlink_to(TOOLS["docker"])
         # Any init serves for `init: true`.
-        (folder / "bin/docker-init").symlink_to(shutil.which("catatonit"))
+        (folder / "bin/docker-init").symlink_to(shutil.which("catatonit") or "")
         (folder / "config/cli-plugins").mkdir(parents=True)
         (folder / "config/cli-plugins/docker-compose").symlink_to(TOOLS["compose-newest"])
         self._variables = {

@@ -92,7 +92,7 @@ class Disasters:
             if all(map(world.runs_now, SERVICES)):
                 return
             for wait in [wait for name in SERVICES for wait in world.waits(name)[:1]]:
-                if commands := [command for _, command, _ in wait.remedies if command]:
+                if commands := [remedy.command for remedy in wait.remedies if remedy.command]:
                     await self._remedy(wait.volume, self.rng.choice(commands))
         raise AssertionError(
             f"no command ends the wait: {[world.waits(name) for name in SERVICES]}\n{world.snapshot()}"

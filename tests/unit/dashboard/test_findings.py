@@ -273,9 +273,9 @@ async def test_the_remedy_for_pending_tasks_makes_them_run(clients: Clients, fla
 
 async def test_a_deploy_shows_no_hint_a_note_once_and_a_warning_always(clients: Clients) -> None:
     assert not await clients.deploy(file(more="expose: [80]") + "networks: {default: {driver: bridge}}")
-    text = file(more="container_name: a..b\n    dns: a")
+    text = file(more="container_name: a..b\n    depends_on: [nobody]")
     warning, note = (await clients.deploy(text, "--dry-run")).splitlines()
-    assert warning.startswith("Warning: compose.yml:11: services.db.dns")
+    assert warning.startswith("Warning: compose.yml:11: services.db.depends_on")
     assert note.startswith("Note: compose.yml:10: services.db.container_name")
     assert (await clients.deploy(text)).splitlines() == [warning, note]
     assert (await clients.deploy(f"# moved\n{text}")).splitlines() == [warning.replace(":11:", ":12:")]

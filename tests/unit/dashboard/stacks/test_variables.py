@@ -110,7 +110,7 @@ async def test_variables_do_not_add_up_beyond_their_limit(site: Site) -> None:
 
 
 async def test_the_warnings_of_a_deploy_quote_no_typed_value(site: Site) -> None:
-    text = "services: {web: {image: 'web:1', dns: ['${A}', written]}}"
+    text = "services: {web: {image: 'web:1', depends_on: ['${A}', written]}}"
     plan = await submit(site, await site.get("/new-stack"), "/plan", text, secret_A="hunter2")
     await submit(site, plan, "/deploy", text)
     page = await site.get("/stacks/shop")
