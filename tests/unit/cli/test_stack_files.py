@@ -2,13 +2,11 @@
 
 import pytest
 
-from tests.unit.stacks.deploying import deploy_and_remove
-from tests.unit.stacks.projects import CASES
+from tests.unit.stacks.deploying import DEPLOYABLE, deploy_and_remove
 
 
-# Two services of "extends" publish the same port.
 @pytest.mark.slow
-@pytest.mark.parametrize("case", [case for case in CASES if case.name != "extends"], ids=lambda case: case.name)
+@pytest.mark.parametrize("case", DEPLOYABLE, ids=lambda case: case.name)
 def test_every_compose_file_deploys_and_runs_its_tasks(working, flota, case, tmp_path):
     def succeed(*arguments):
         done = flota(*arguments)

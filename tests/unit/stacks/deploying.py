@@ -6,14 +6,16 @@ from typing import Any
 
 from flota.stacks.compose.writing import any_to_yaml
 from flota.stacks.translation.stack import translate
-from tests.unit.stacks.projects import FILES, Case
+from tests.unit.stacks.projects import CASES, FILES, Case
 
 JOBS = ("replicated-job", "global-job")
 # Keys that refer to machines, images or programs that a lab does not have.
 _ELSEWHERE = (
     *("entrypoint", "healthcheck", "user", "group_add", "volumes", "dns", "platform", "logging", "devices"),
-    *("memswap_limit", "mem_swappiness", "ulimits", "oom_score_adj", "sysctls", "gpus"),
+    *("memswap_limit", "mem_swappiness", "ulimits", "oom_score_adj", "sysctls", "gpus", "runtime"),
 )
+# Two services of "extends" publish the same port. "everything-ignored" has keys that a new service is refused.
+DEPLOYABLE = [case for case in CASES if case.name not in ("extends", "everything-ignored")]
 
 
 def portable(service: Any, max_replicas: int) -> Any:
