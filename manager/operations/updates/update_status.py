@@ -91,6 +91,7 @@ def failed(
     replicas: Collection[Task] = (),
     refusal: str = "",
     cause: Cause = TASK_FAILED,
+    has_previous_volumes: bool = True,
 ) -> Service:
     """Pause the update, or roll it back if `roll_back` is set and there is a previous spec.
 
@@ -107,7 +108,11 @@ def failed(
         changed.spec.stopped = service.spec.stopped
         if remark := keep_choice_after_failure(changed.spec, service.spec, replicas):
             failure += "; the rollback has " + remark
-        rollback_volumes.restore_previous(changed)
+        if has_previous_volumes:
+            rollback_volumes.restore_previous(changed)
+        else:
+            changed.ClearField("previous_volumes")
+            failure += "; the rollback keeps the new volumes, as a former one no longer exists"
         for left in rollback_volumes.left_by_renewal(service, changed) + rollback_volumes.replaced_by(
             service, replicas
         ):

@@ -1,6 +1,6 @@
 """Fails an update: rolls it back if that is wanted and the swarm allows it, and else pauses it. Pure."""
 
-from flota.manager.operations.updates import update_status
+from flota.manager.operations.updates import rollback_volumes, update_status
 from flota.manager.operations.updates.update_status import Cause
 from flota.manager.orchestrator.model.decisions import World
 from flota.manager.store import tasks_of
@@ -22,4 +22,5 @@ def fail_update(
         roll_back=roll_back,
         refusal=world.rollback_refusal(service) if roll_back else "",
         cause=cause,
+        has_previous_volumes=rollback_volumes.has_previous(service, world.tables),
     )

@@ -289,6 +289,20 @@ async def test_a_given_up_volume_returns_neither_with_an_update_nor_once_it_is_r
 
 
 @story()
+async def test_a_failed_renewal_keeps_the_new_volume_if_the_former_was_removed(world):
+    await world.write()
+    [former], home = world.volumes, world.home
+
+    async def remove():
+        await until(lambda: not home.volumes.users(former))
+        await home.volumes.remove(former)
+
+    renewal = world.fail_update(force, before_end=lambda: world.rows.write_text("2\n"), renews_volumes=True)
+    failure, _ = await asyncio.gather(renewal, remove())
+    assert (world.rows.read_text(), "keeps the new volumes" in failure) == ("2\n", True)
+
+
+@story()
 async def test_a_rollback_keeps_the_new_volume_if_the_former_was_removed(world):
     await world.write()
     [former] = world.volumes
