@@ -42,7 +42,7 @@ def source_of(
             text = _with_secrets_hidden(text)
     except ComposeError:
         return None
-    if _quotes_a_secret(text, stack):
+    if _quotes_a_secret(text, stack) or _quotes_a_login(text, project):
         return None
     enabled = [*profiles, *filter(None, project.environment.get("COMPOSE_PROFILES", "").split(","))]
     variables = sorted((variables_in(text) & project.environment.keys()) - {PROJECT_NAME})
@@ -134,3 +134,12 @@ def _quotes_a_secret(text: str, stack: Stack) -> bool:
     values = (secret.data.strip() for secret in stack.secrets)
     quoted = [value for value in values if len(value) >= _MIN_SEARCHED and value in written]
     return any(all(value not in spec.SerializeToString() for spec in stack.services) for value in quoted)
+
+
+def _quotes_a_login(text: str, project: Project) -> bool:
+    """Whether the text contains the password or token in the URL of a build's context."""
+    builds = (
+        one["build"] for one in (*project.tree["services"].values(), *project.disabled.values()) if "build" in one
+    )
+    contexts = (url for one in builds for url in (one.get("context", ""), *one.get("additional_contexts", {}).values()))
+    return any(f"{password}@" in text for url in contexts for password in passwords.passwords_in_url(url))

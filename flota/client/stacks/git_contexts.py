@@ -9,6 +9,7 @@ from pathlib import Path
 from flota.base.files import path_checks
 from flota.base.processes import blocking_programs
 from flota.client.errors import ClientError
+from flota.specs.access.passwords import without_login
 from flota.stacks.compose.canonical.builds import is_remote
 from flota.stacks.errors import one_line
 from flota.stacks.translation.builds import Build
@@ -59,11 +60,16 @@ def _check_out(url: str, reference: str, top: Path) -> None:
             done = blocking_programs.run(["git", "-C", str(top), *words], timeout=_TIMEOUT, env=environment)
             if done.code:
                 fatal = (line for line in done.errors.splitlines() if line.startswith("fatal: "))
-                raise ValueError(next(fatal, done.last_error).removeprefix("fatal: "))
+                raise ValueError(_without_logins(next(fatal, done.last_error).removeprefix("fatal: ")))
     finally:
         os.umask(umask)
     # Its configuration has the URL, which may contain a password.
     shutil.rmtree(top / ".git")
+
+
+def _without_logins(message: str) -> str:
+    """Remove the logins from the URLs that git quotes. Git takes a token for a user's name, and prints it."""
+    return "'".join(without_login(part) if "://" in part else part for part in message.split("'"))
 
 
 def _context(top: Path, part: str, dockerfile: str) -> Path:
@@ -71,7 +77,8 @@ def _context(top: Path, part: str, dockerfile: str) -> Path:
     context = (top / part.lstrip("/")).resolve()
     # An absolute path is the user's own file.
     files = () if os.path.isabs(dockerfile) else (dockerfile,) if dockerfile else ("Dockerfile", "dockerfile")
-    if not all((context / name).resolve().is_relative_to(top) for name in (".", ".dockerignore", *files)):
+    ignore_files = (f"{name}.dockerignore" for name in ("", *files))
+    if not all((context / name).resolve().is_relative_to(top) for name in (".", *files, *ignore_files)):
         raise ValueError("its folder or Dockerfile is outside the repository")
     if not path_checks.is_dir(context):
         raise ValueError(f"the repository has no folder {part}")

@@ -39,6 +39,11 @@ def without_login(url: str) -> str:
     return found["scheme"] + url[found.end() :]
 
 
+def passwords_in_url(url: str) -> list[str]:
+    """Return the password or token that `without_login` removes, if any."""
+    return _IN_LOGIN.findall(url) if without_login(url) != url else []
+
+
 def passwords_in(option: str, value: str) -> list[str]:
     return [password for pattern in _PATTERNS.get(option, ()) for password in pattern.findall(value)]
 

@@ -1,6 +1,7 @@
 """What a deploy without --build builds, and Git repositories as contexts."""
 
 import copy
+import http.server
 import os
 import socketserver
 import subprocess
@@ -124,7 +125,8 @@ def url(tmp_path):
     script = (
         "git init -q; git config user.name t; git config user.email t@localhost; echo FROM one >sub/Dockerfile; "
         "git add .; git commit -qm 1; git tag v1; echo FROM two >Dockerfile; ln -s ../.. up; "
-        "git add .; git commit -qm 2"
+        "git add .; git commit -qm 2; git checkout -qb link; ln -s ../x Dockerfile.dockerignore; "
+        "git add .; git commit -qm 3; git checkout -q -"
     )
     subprocess.run(["sh", "-ec", script], cwd=tmp_path / "r.git", check=True)
     environment = dict(os.environ)
@@ -154,7 +156,49 @@ def test_a_repository_is_a_context(swarm, deploy, url, tmp_path, monkeypatch):
 
 
 @pytest.mark.needs("git")
-@pytest.mark.parametrize(("part", "said"), [("nope", "nope"), (":up", "outside the repository"), (":no", "no folder")])
+@pytest.mark.parametrize(
+    ("part", "said"),
+    [("nope", "nope"), (":up", "outside the repository"), ("link", "outside the repository"), (":no", "no folder")],
+)
 def test_a_context_that_the_repository_lacks_changes_nothing(swarm, deploy, url, part, said):
     done, built = deploy(f"build: '{url}#{part}'")
     assert (done.status, built, said in done.err, list(swarm.cluster.store.services)) == (1, False, True, [])
+
+
+@pytest.mark.needs("git")
+@pytest.mark.parametrize("login", ["", "hunter2@", "ann:hunter2@"])
+def test_a_refused_login_is_not_printed(deploy, monkeypatch, login):
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response_only(401)
+            self.send_header("WWW-Authenticate", "Basic")
+            self.end_headers()
+
+    for name, value in {"GIT_TERMINAL_PROMPT": "0", "GIT_ASKPASS": "", "no_proxy": "127.0.0.1"}.items():
+        monkeypatch.setenv(name, value)
+    with socketserver.TCPServer(("127.0.0.1", 0), Handler) as server:
+        (thread := threading.Thread(target=server.serve_forever, args=(0.01,))).start()
+        host = f"127.0.0.1:{server.server_address[1]}"
+        done, _ = deploy(f"build: 'http://{login}{host}/r.git'")
+        server.shutdown()
+        thread.join()
+    assert (done.status, f"http://{host}" in done.err, "hunter2" in done.err) == (1, True, False), done.err
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_kept"),
+    [
+        ("build: 'https://ann:hunter2@127.0.0.1/r.git'", False),
+        ("build: 'https://hunter2@127.0.0.1/r.git', profiles: [other]", False),
+        ("build: {additional_contexts: {a: 'https://hunter2@127.0.0.1/r.git'}}", False),
+        ("build: 'https://ann:${TOKEN}@127.0.0.1/r.git'", True),
+        ("build: 'ssh://git@127.0.0.1/r.git'", True),
+    ],
+)
+def test_a_password_in_a_context_is_not_stored(swarm, deploy, monkeypatch, keys, is_kept):
+    monkeypatch.setenv("TOKEN", "hunter2")
+    swarm.agent.registry = {"app": PUSHED}
+    done, built = deploy("image: app", other=f"image: app, {keys}")
+    assert (done.status, built) == (0, False), done.err
+    (stored,) = swarm.cluster.store.stack_revisions
+    assert (bool(stored.compose.text), b"hunter2" in stored.SerializeToString()) == (is_kept, False)
