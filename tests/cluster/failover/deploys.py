@@ -107,6 +107,6 @@ def webhook_triggers_a_deploy_that_the_next_leader_finishes(swarm, folder):
     shop.runs(second)
     third = shop.repository.commit({".env": "VERSION=3\n"})
     assert third in shop.as_operator("stack", "sync", "shop").stdout
-    assert shop.variables() == ["VERSION=3"]
+    assert shop.variables() == ["HOME", "VERSION=3"]
     assert {task.spec.container.image for task in swarm.tasks("shop_built", "m2")} == images
     shop.flota("stack", "rm", "--detach", "shop")
