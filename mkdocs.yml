@@ -170,4 +170,5 @@ nav:
       - internals/storm.md
       - internals/machine-tests.md
       - internals/tested-limits.md
+      - internals/compose-comparison.md
       - internals/benchmarks.md

@@ -1,7 +1,7 @@
 """`flota stack config` merges generated projects as `docker-compose config` does.
 
 `_comparable` removes the differences of spelling. The generator avoids those of meaning, which the manual lists
-(docs/reference/compose.md), and of which KNOWN_DIFFERENCES has examples.
+(docs/internals/compose-comparison.md), and of which KNOWN_DIFFERENCES has examples.
 """
 
 import json
