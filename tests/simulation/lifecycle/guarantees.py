@@ -2,7 +2,7 @@
 
 Each check yields the time and a description of every violation. No scheduler can act on news that has not reached it,
 so the checks allow for the delays below, and for nodes that are out of reach. Every check applies to every history.
-Whatever a check lets pass is a sentence in docs/reference/lifecycle.md.
+Whatever a check lets pass follows from a sentence in docs/reference/lifecycle.md.
 """
 
 import re
