@@ -30,10 +30,11 @@ from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.v1.types_pb2 import Mount
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
+from flota.worker.runtime.cgroups import process_limits
 from flota.worker.runtime.cgroups.cgroups import Cgroups
 from flota.worker.runtime.configuration import bundle, cdi, devices, host_options, mount_config
 from flota.worker.runtime.configuration.bundle import HostMount
-from flota.worker.runtime.container import BadContainer, BadProgram, Container
+from flota.worker.runtime.container import BadContainer, BadProgram, Container, ContainerError
 from flota.worker.runtime.execution import entrypoint, monitor, start_failures
 from flota.worker.runtime.execution.monitor import Record
 from flota.worker.runtime.execution.oci import Program
@@ -137,6 +138,12 @@ class Maker:
             record = await monitor.launch(order, self.machine().conmon, self.program, place, limit=_CREATE_LIMIT)
         except BadProgram as error:
             raise (fault or error).with_traceback(None) from None
+        except ContainerError:
+            # If conmon cannot start the runtime, it exits without a message.
+            limits = [process_limits.of_kernel(), *process_limits.of_groups(self.cgroups.limiting_processes())]
+            if why := process_limits.why_exhausted(limits):
+                raise ContainerError(f"the container could not be created: {why}") from None
+            raise
         record.write(paths.bundle)
         self.filters.learn(config, container.id)
         return record

@@ -1,5 +1,6 @@
 """The inside of a container: user, environment, capabilities, limits and exec. Needs root."""
 
+import asyncio
 import dataclasses
 import json
 import os
@@ -167,6 +168,21 @@ async def test_limits_reach_the_control_group(world: RuntimeHost, runtime: Runti
     assert value("memory", "memory.memsw.limit_in_bytes") == 64 << 20
     assert value("cpu", "cpu.cfs_quota_us") == 50_000
     assert value("pids", "pids.max") == 7
+
+
+async def test_a_node_at_its_limit_of_processes_names_the_limit(world: RuntimeHost, runtime: Runtime) -> None:
+    await running(runtime, world.container("sleep", "1000"))
+    hierarchy = "" if machine.inspect("/x", "").unified_cgroups else "/pids"
+    limit = Path(f"/sys/fs/cgroup{hierarchy}{world.cgroup_parent}/pids.max")
+    await asyncio.to_thread(limit.write_text, "1")
+    try:
+        with pytest.raises(ContainerError, match=f"at its limit of 1 processes and threads .{limit}.$"):
+            await running(runtime, world.container("sleep", "1000"))
+        await asyncio.to_thread(limit.write_text, "100")
+        with pytest.raises(BadContainer, match="there is no sysctl"):
+            await running(runtime, world.container("sleep", "1000", sysctls={"net.ipv4.missing": "1"}))
+    finally:
+        await asyncio.to_thread(limit.write_text, "max")
 
 
 def weight_file(world: RuntimeHost) -> Path:

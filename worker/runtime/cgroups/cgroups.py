@@ -83,6 +83,7 @@ class Cgroups:
             if self._unified or _controls(group, _MONITOR_HIERARCHIES)
         ]
         self._own = own_group(self._hierarchies[0], self._unified)
+        self._pids = root if self._unified else root / "pids"
         self._weighing = [one for one in self._hierarchies if self._unified or _controls(one, _WEIGHING_HIERARCHIES)]
         self._cpu = next((one for one in self._hierarchies if self._unified or _controls(one, ["cpu"])), None)
         # The stacks' monitor groups need their own parent. PARENT-monitors contains processes, so on v2 it cannot
@@ -208,8 +209,12 @@ class Cgroups:
 
     def allow_processes(self, container_id: str) -> None:
         """Remove the container's PID limit. Raises OSError."""
-        group = self._memory if self._unified else CGROUPS / "pids" / self._parent
-        _write(group / self.locate(container_id) / "pids.max", "max")
+        _write(self._pids / self._parent / self.locate(container_id) / "pids.max", "max")
+
+    def limiting_processes(self) -> list[Path]:
+        """The groups whose PID limits apply to the creation of every container, from the root downwards."""
+        lowest = [self._pids / self._parent, own_group(self._pids, self._unified), *self._monitors]
+        return sorted({one for group in lowest for one in (group, *group.parents) if one.is_relative_to(self._pids)})
 
     def kill(self, container_id: str) -> None:
         """Send SIGKILL to every process of a container."""
