@@ -5,7 +5,8 @@ arrived, and the replacement of a task that waits for its `lost-after`. Their *c
 released after the decision. They derive from the store, and never evict a running task.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
 
 from flota.manager.eligibility.demand import counted_as, reserves_resources
 from flota.manager.eligibility.nodes import NodeSet
@@ -15,6 +16,7 @@ from flota.specs.services.service_tasks import is_idle
 from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_replica, is_wanted
+from flota.specs.volumes.claims import claims_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import RestartPolicy
 
@@ -56,6 +58,23 @@ class Priorities:
                 spare.append(task)
             seen.add(task.service_id)
         return global_tasks, first, spare
+
+    def most_urgent(self, tasks: Collection[Task], slow_at_once: int) -> Collection[Task]:
+        """Keep the first `slow_at_once` tasks that have storage for each slot, because each is placed separately.
+
+        A task that could take the capacity of one that is left out is left out too. The order stays the same.
+        """
+        slow = {task.id for task in tasks if any(claim.is_per_slot for claim in claims_of(task))}
+        if len(slow) <= slow_at_once:
+            return tasks
+        awaited = [task for task in tasks if task.room_after]
+        later, has_rival = set(), False
+        for task in chain(awaited, *self.split(task for task in tasks if not task.room_after)):
+            slow_at_once -= task.id in slow
+            if (task.id in slow and slow_at_once < 0) or (has_rival and reserves_resources(task)):
+                later.add(task.id)
+                has_rival = has_rival or reserves_resources(task)
+        return [task for task in tasks if task.id not in later]
 
     def global_claims(self) -> Iterator[tuple[Task, list[str]]]:
         """Yield a model task of each global service, with the nodes on which its task is still to come."""

@@ -174,6 +174,7 @@ def _task_keys(task: Task) -> list[Iterable[Hashable]]:
         _configs(spec),
         _leases(task) if spec.container.mounts else (),
         _maintenance(task),
+        _task_volumes(task) if spec.container.mounts or task.implicit_mounts else (),
     ]
 
 
@@ -207,6 +208,11 @@ def leased_volumes(task: Task) -> set[str]:
 
 def _leases(task: Task) -> Iterable[str]:
     return names | {ANY_LEASE} if (names := leased_volumes(task)) else ()
+
+
+def _task_volumes(task: Task) -> Iterable[str]:
+    """Return the names of the task's lasting named volumes."""
+    return {expand(mount.source, task, None) for mount in claims_of(task).volumes.mounts}
 
 
 def _volumes(service: Service) -> Iterable[str]:
@@ -308,6 +314,7 @@ KINDS: dict[str, Kind] = {
                 "config": lambda task: _configs(task.spec),
                 "lease": _leases,
                 "maintenance": _maintenance,
+                "volume": _task_volumes,
             },
             _task_keys,
             display_name=task_name,

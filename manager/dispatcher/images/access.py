@@ -9,7 +9,7 @@ from dataclasses import replace
 from random import Random
 
 from flota.manager.dispatcher.images.holders import ImageHolders
-from flota.manager.homes.placement.homes import mounting
+from flota.manager.homes.placement.homes import mounting_on
 from flota.manager.store import ReadTables, Store
 from flota.specs.constraints import placement_selects
 from flota.specs.images.image_references import ImageReference
@@ -85,7 +85,7 @@ def _specs(node_id: str, tables: ReadTables) -> Iterator[TaskSpec]:
             yield service.spec.task
     for home in tables.volume_homes.by("target", node_id):
         # These tasks move with their volume. Tasks created by an update have no node yet.
-        services = {task.service_id for task in mounting(home.name, tables.tasks.by("node", home.node_id))}
+        services = {task.service_id for task in mounting_on(home.name, home.node_id, tables)}
         services.update(service.id for service in map(tables.services.by_name, home.writers) if service)
         services.update(service.id for service in tables.services.by("volume", home.name))
         yield from (task.spec for id in services for task in tables.tasks.by("service", id))

@@ -203,7 +203,7 @@ def split_volumes(view: View, service: Service) -> Findings:
     for volume in sorted({mount.source for mount in forecast.per_node_volumes(service.spec, {}, store)}):
         holders, home = forecast.nodes_with_files(volume, store), homes.own_home(volume, name, store)
         holders = [node for node in holders if home is None or node.id == home.node_id]
-        tasks = homes.mounting(volume, store.tasks.by("service", service.id))
+        tasks = homes.mounting_in(volume, service, store)
         ids = {task.node_id for task in tasks if runs_or_will_run(task) and homes.has_run(task)}
         others = list(filter(None, map(store.nodes.get, ids - {node.id for node in holders})))
         if holders and others:

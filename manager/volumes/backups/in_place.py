@@ -179,7 +179,7 @@ def _check(restore: VolumeRestore, node: Node, tables: ReadTables) -> None:
                 f"volume {name} has driver options, so its files cannot be kept under another name"
             )
         _check_is_settled(name, tables)
-        for task in homes.mounting(name, tables.tasks.by("node", node.id)):
+        for task in homes.mounting_on(name, node.id, tables):
             follows = any(home.name == name for home in homes.homes_of(task, tables))
             if not (follows or is_terminal(task) or is_global_reader(task, names, tables)):
                 service = task.service_annotations.name

@@ -7,7 +7,7 @@ from itertools import islice
 
 from flota.manager.clocks.clock import seconds, timestamp
 from flota.manager.eligibility.eligibility import next_task, selection_of, why_excluded
-from flota.manager.homes.placement.homes import mounting, own_home
+from flota.manager.homes.placement.homes import mounting_in, own_home
 from flota.manager.homes.states import lineages
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.messages.diagnostics import Wording, write_field
@@ -116,7 +116,7 @@ def why_no_failover(task: Task, node: Node, tables: ReadTables) -> str:
 
 def next_user(service: Service, home: VolumeHome, tables: ReadTables) -> Task:
     """Return the service's task that would use the volume after a failover."""
-    slot = next(map(template_slot, mounting(home.name, tables.tasks.by("service", service.id))), 1)
+    slot = next(map(template_slot, mounting_in(home.name, service, tables)), 1)
     return next_task(service, slot or 1, home.node_id)
 
 

@@ -41,7 +41,7 @@ def follow_writer(tx: Transaction, task_id: str) -> None:
         own = homes.own_home(name, writer, tx)
         if not is_only_writer(service.spec, mount) or (own is not None and own.node_id == node.id):
             continue
-        tasks = homes.mounting(name, tx.tasks.by("service", service.id))
+        tasks = homes.mounting_in(name, service, tx)
         if own is None:
             last = homes.last_run(name, service, tx)
             is_last = last is not None and last.id == task.id
@@ -111,8 +111,9 @@ def _used_in_epoch(home: VolumeHome, tables: ReadTables) -> int:
         node.id != home.node_id for node in tables.nodes.by("volume", home.name)
     ):
         return home.used_in_epoch
-    tasks = (task for one in writers for task in tables.tasks.by("service", one.id) if task.node_id == home.node_id)
-    return home.epoch if any(map(homes.has_run, homes.mounting(home.name, tasks))) else home.used_in_epoch
+    tasks = (task for writer in writers for task in homes.mounting_in(home.name, writer, tables))
+    has_run = any(task.node_id == home.node_id and homes.has_run(task) for task in tasks)
+    return home.epoch if has_run else home.used_in_epoch
 
 
 def _joined_again(home: VolumeHome, tables: ReadTables) -> Node | None:
