@@ -124,7 +124,7 @@ class Network:
             essential(self._reconciler.run(), "the overlay's reconciler"),
             asyncio.create_task(lasting(self.wan.run, "tunnels between nodes")),
             asyncio.create_task(lasting(self._repair.run, "repair of the overlay's kernel state")),
-            asyncio.create_task(lasting(self._lost_tasks.run, "probes of withdrawn tasks")),
+            asyncio.create_task(lasting(self.lost_tasks.run, "probes of withdrawn tasks")),
             asyncio.create_task(lasting(self._remove_unused, "removal of unused networks")),
             asyncio.create_task(lasting(self._attached.create_spares, "namespaces for the next tasks")),
         ]
@@ -161,7 +161,7 @@ class Network:
         self.wan = Wan(self._model, underlay, kernel, self._reconcile_all, self._repair.check_now)
         self.ingress = Ingress(run, wanted, reconciler, kernel, segments, threads)
         self.probes = Probes(run, wanted, self.ingress, threads)
-        self._lost_tasks = LostTasks(wanted, self.probes.reachable, self._reconcile_all)
+        self.lost_tasks = LostTasks(wanted, self.probes.reachable, self._reconcile_all)
         self.data_path = DataPathProber(run, wanted, self.ingress, publisher, threads, Random(), self.probes.answers)
         self.listeners = ListenerCheck(run, wanted, threads)
         dns = TaskServers(run, self._model, threads, self._host)
@@ -215,7 +215,7 @@ class Network:
             touched |= self._wanted.in_use()
         if touched:
             self._reconciler.touch(touched)
-            self._lost_tasks.wake()
+            self.lost_tasks.wake()
 
     def _note_own_mac(self, changes: Iterable[AssignmentChange]) -> bool:
         """Read this node's MAC suffix from the peer records of its own tasks. Returns whether the suffix changed."""

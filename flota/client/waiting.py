@@ -12,8 +12,9 @@ from flota.specs.messages.diagnostics import Wording, diagnostic_of
 from flota.specs.rollout.updates import is_retried_rollback, update_mark
 from flota.specs.services.convergence import Convergence, Goal, Progress
 from flota.specs.services.stability import Stability, Stuck
+from flota.specs.services.task_warnings import about_dead_paths
 from flota.v1.control_pb2 import ConfirmTasksRequest
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 lazy from flota.client.logs import last_lines
 
@@ -56,6 +57,7 @@ class Waiter:
         no limit.
         """
         self._session = session
+        self._nodes: Mapping[str, Node] = {}
         self._spec_versions = {service.id: service.spec_version.index for service in services}
         self._services = {
             service.id: Convergence(
@@ -96,8 +98,12 @@ class Waiter:
                 warn(f"service {name} was changed again meanwhile, and has converged to that later spec")
             for warning in convergence.warnings():
                 warn(warning)
+        tasks = (task for convergence in self._services.values() for task in convergence.tasks.values())
+        for warning in about_dead_paths(tasks, self._nodes.values()):
+            warn(warning)
 
     def _is_stable(self, view: View) -> bool:
+        self._nodes = view.nodes
         kinds = {message.object.WhichOneof("kind") for message in view.changes}
         only_tasks_changed = not view.is_first and kinds <= {"task", "rollout"}
         for service_id, convergence in self._services.items():

@@ -170,7 +170,7 @@ class Autonomy:
 
         await asyncio.gather(*(probe(*target) for target in targets.items()))
         self._suspicion.record(peers, await self._answers_to(sent))
-        self._avoid(set(self._suspicion.suspects(alone=not self._has_session())))
+        self._avoid(self._suspicion.suspects(peers, not self._has_session(), self._network.lost_tasks.may_be_filtered))
 
     async def _answers_to(self, sent: dict[Sent, dict[str, NetworkPeer]]) -> dict[Place, bool]:
         """Wait for TIMEOUT, and return the tasks that have answered (True) or missed (False) a probe."""

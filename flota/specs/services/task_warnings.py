@@ -1,4 +1,4 @@
-"""Warnings about the programs of a change that has succeeded. Pure."""
+"""Warnings about the tasks of a change that has succeeded. Pure."""
 
 import signal
 from collections.abc import Iterable, Iterator, Sequence
@@ -6,14 +6,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from flota.specs.messages.command_lines import shell_words
 from flota.specs.messages.diagnostics import Wording
 from flota.specs.messages.status_phrases import causes_of
+from flota.specs.nodes.node_names import node_name
 from flota.specs.rollout import status
 from flota.specs.rollout.lifecycle import Phase, classify, lacks_listed_port
 from flota.specs.rollout.port_hints import WAIT_FOR_PORTS, port_hint
 from flota.specs.rollout.slots import Nodes, Slot, name_of
 from flota.specs.routing.route_order import backend_port
 from flota.specs.syntax.units import NANO, format_size
-from flota.v1.objects_pb2 import Service, Task
-from flota.v1.types_pb2 import PortConfig, TaskState
+from flota.specs.task_states import is_wanted
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.types_pb2 import NodeState, PortConfig, TaskState
 
 _KILLED = 128 + signal.SIGKILL
 # With a shorter monitor time in seconds, a wait may end before the worker has reported a task's ports.
@@ -21,6 +23,7 @@ _MIN_MONITOR_TIME = 2.0
 # Workers report at most this many ports of a task.
 _MAX_PORTS = 100
 _MAX_NAMED_PORTS = 5
+_PATH_LOSS = "data-path-loss"
 
 
 def was_killed(task: Task) -> bool:
@@ -65,6 +68,28 @@ def about_closed_ports(service: Service, slots: Iterable[Slot], nodes: Nodes) ->
         yield f"{_named(tasks, nodes)}: does not listen on the published or routed port {port}; {advice}"
 
 
+def about_dead_paths(tasks: Iterable[Task], nodes: Iterable[Node]) -> Iterator[str]:
+    """Yield one warning if tasks with a network run at an end of a path that one of its nodes reports as dead."""
+    ready = {node.id: node for node in nodes if node.status.state == NodeState.NODE_STATE_READY}
+    paths = {
+        frozenset((id, condition.subject))
+        for id, node in ready.items()
+        for condition in node.description.conditions
+        if condition.code == _PATH_LOSS and not condition.degraded and condition.subject in ready
+    }
+    if not (ends := frozenset[str]().union(*paths)):
+        return
+    running = (task for task in tasks if is_wanted(task) and task.status.state == TaskState.TASK_STATE_RUNNING)
+    if behind := [task for task in running if task.node_id in ends and task.networks]:
+        hosts = {task.node_id for task in behind}
+        pairs = sorted(" and ".join(sorted(node_name(ready[id]) for id in path)) for path in paths if path & hosts)
+        more = f", and on {len(pairs) - 1} more of their paths" if pairs[1:] else ""
+        yield (
+            f"{_named(behind, ready)}: traffic between the nodes {pairs[0]} is lost{more}; "
+            "to find the cause: flota network doctor"
+        )
+
+
 def about_open_ports(service: Service, task: Task, closed: int) -> str:
     """Name the ports on which a task listens instead of `closed`, and the fix for a swapped mapping; or return ""."""
     ports = service.spec.endpoint.ports
@@ -87,7 +112,7 @@ def _has_known_ports(slot: Slot) -> bool:
 
 
 def _first(tasks: Sequence[Task]) -> Task:
-    return min(tasks, key=lambda task: (task.slot, task.node_id))
+    return min(tasks, key=lambda task: (task.service_annotations.name, task.slot, task.node_id))
 
 
 def _named(tasks: Sequence[Task], nodes: Nodes) -> str:

@@ -19,6 +19,7 @@ from flota.specs.rollout.status import evaluate_in_steps
 from flota.specs.rollout.updates import update_mark
 from flota.specs.services.convergence import Convergence, Goal
 from flota.specs.services.stability import Stability, Stuck
+from flota.specs.services.task_warnings import about_dead_paths
 from flota.specs.stacks.stack_releases import is_active
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.specs.task_states import is_terminal
@@ -91,7 +92,9 @@ async def until_over(
                             while not any(_concerns(services, event) for event in await changes.next()):
                                 pass
                 elif await _is_confirmed(store, clock, judge.stability):
-                    return [text for id in wait.goals for text in services[id].warnings()]
+                    warnings = [text for id in wait.goals for text in services[id].warnings()]
+                    tasks = (task for id in wait.goals for task in services[id].tasks.values())
+                    return [*warnings, *about_dead_paths(tasks, store.nodes)]
 
 
 async def _is_confirmed(store: Store, clock: Clock, stability: Stability) -> bool:

@@ -101,14 +101,18 @@ class Suspicion:
         if changed_nodes:
             self._probe_neighbours(peers, changed_nodes)
 
-    def suspects(self, alone: bool) -> Set[Place]:
+    def suspects(self, peers: Peers, alone: bool, may_be_filtered: Callable[[NetworkPeer], bool]) -> set[Place]:
         """Return the suspected tasks.
 
-        While the managers are reachable, a task that has never answered is exempt, because it may have disabled echo
-        replies.
+        While the managers are reachable, a task is exempt if it has never answered and `may_be_filtered`. Any other
+        task that is silent from its start is behind a dead path.
         """
-        unreachable = {place for place, count in self._misses.items() if count >= MISSES}
-        return unreachable if alone else self._answered_in.keys() & unreachable
+        return {
+            place
+            for place, count in self._misses.items()
+            if count >= MISSES and (peer := _peer(peers, place)) is not None
+            if alone or place in self._answered_in or not may_be_filtered(peer)
+        }
 
     def _probe_neighbours(self, peers: Peers, changed_nodes: Set[tuple[str, bool]]) -> None:
         for network_id, tasks in peers.items():

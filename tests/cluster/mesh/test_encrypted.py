@@ -66,14 +66,6 @@ def test_tasks_reach_each_other(swarm: LabSwarm) -> None:
     assert reached == "tasks reach each other over 4 paths between nodes", "there and back, by both IP versions"
     assert {"m1 ↔ w1", "tunnel m1 → w1", "tunnel w1 → m1", "names of all", "network secret", "clocks"} <= areas
 
-    def echoes() -> int:
-        command = ["nsenter", f"--net=/run/flota/netns/{tasks['w1'].id}", "grep", "^Icmp:", "/proc/net/snmp"]
-        titles, counts = map(str.split, swarm.lab.nodes["w1"].exec(command).stdout.splitlines())
-        return int(counts[titles.index("InEchos")])
-
-    # A node avoids only a task that has once answered its probes.
-    before = echoes()
-    wait_until(lambda: echoes() >= before + 4, "the nodes probe the task of w1")
     # Drop WireGuard's packets while the nodes still reach each other. Doctor must report both directions.
     rule = "add rule inet wall in udp dport { 51820, 51821 } drop"
     swarm.lab.nodes["w1"].exec(
