@@ -16,7 +16,7 @@ from flota.specs.services.service_tasks import is_idle
 from flota.specs.services.task_templates import example_task
 from flota.specs.sort_keys import slot_order
 from flota.specs.task_states import is_replica, is_wanted
-from flota.specs.volumes.claims import claims_of
+from flota.specs.volumes.claims import Scope, all_mounts, scope_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import RestartPolicy
 
@@ -64,7 +64,7 @@ class Priorities:
 
         A task that could take the capacity of one that is left out is left out too. The order stays the same.
         """
-        slow = {task.id for task in tasks if any(claim.is_per_slot for claim in claims_of(task))}
+        slow = {task.id for task in tasks if any(scope_of(one.source) is Scope.SLOT for one in all_mounts(task))}
         if len(slow) <= slow_at_once:
             return tasks
         awaited = [task for task in tasks if task.room_after]
