@@ -1,7 +1,7 @@
 """The state machine of a stack's release, and display texts for its state. Pure.
 
 The leader observes the release's services (manager/controllers/stacks/verdict.py), and stores the state that
-`next_state` returns. docs/reference/stack-releases.md has the same table.
+`next_state` returns. docs/internals/orchestration.md has the same table.
 """
 
 from collections.abc import Iterable

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from flota.specs.stacks.stack_releases import TRANSITIONS, Event, next_state, state_name
 
-MANUAL = Path(__file__).parents[3] / "docs/reference/stack-releases.md"
+MANUAL = Path(__file__).parents[3] / "docs/internals/orchestration.md"
 
 
 def test_the_manual_has_the_table_of_transitions():
@@ -17,4 +17,4 @@ def test_the_manual_has_the_table_of_transitions():
                 sources[target].append(state_name(state))
         rows += [f"| {event.value} | {', '.join(names)} | {state_name(to)} |" for to, names in sources.items()]
     rows = [row.replace("deploying, command, canary, stuck, held", "active") for row in rows]
-    assert MANUAL.read_text().partition("| next state |\n")[2].splitlines()[1:] == rows
+    assert MANUAL.read_text().partition("| next state |\n")[2].partition("\n\n")[0].splitlines()[1:] == rows
