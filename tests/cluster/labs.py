@@ -32,9 +32,9 @@ def lab_name() -> str:
     return f"{PREFIX}{next(_numbers)}"
 
 
-def lab_up(managers: int, workers: int, *, forked: bool = True, encrypts: bool = False, **options: object) -> Lab:
-    """Call Lab.up with a unique name. Tunnels in every lab would add minutes to the suite."""
-    lab = Lab.up(lab_name(), managers, workers, forked=forked, encrypts=encrypts, **options)  # type: ignore[arg-type]
+def lab_up(managers: int, workers: int, *, forked: bool = True, **options: object) -> Lab:
+    """Call Lab.up with a unique name."""
+    lab = Lab.up(lab_name(), managers, workers, forked=forked, **options)  # type: ignore[arg-type]
     fork_commands(lab)
     if forked and not options.get("command"):
         fork_reboots(lab)

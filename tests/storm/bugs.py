@@ -70,7 +70,7 @@ _RELEASES = (
         "_error_share(new) - _error_share(old) > allowed", "False"),
     Bug("autoscaling never scales down", "replicas that did not follow", "did not get 1", "manager.controllers.autoscaling",
         "if fewer < replicas:", "if False:"),
-    Bug("an encrypted network is not encrypted", "features that failed", "readable on the cable",
+    Bug("an encrypted network is not encrypted", "features that failed", "readable on a device",
         "specs.networks.network_options",
         'return spec.driver.options.get(ENCRYPTED_OPTION, "false").lower() in TRUE', "return False"),
     Bug("a defect is logged when a task stops", "internal errors", "KeyError", "worker.tasks.teardown",

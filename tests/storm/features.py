@@ -152,12 +152,12 @@ class Features:
             expect(answer.read().decode().strip(), _PAGE, "the page")
 
     def encrypted_network(self, number):
-        """Check that a request between two nodes is not readable on the sender's link."""
+        """Check that a request between two nodes is readable neither on the sender's link nor inside its tunnels."""
         node, marker = self._task("archive")[1], f"request-{number}-in-clear"
         with _sniffing(self._node(node), marker.encode()) as packets:
             page = self._flota("exec", "archive", "timeout", "10", "wget", "-qO-", f"http://vault:{_PORT}/?{marker}")
         if packets:
-            raise Wrong(f"a request was readable on the cable of {node}")
+            raise Wrong(f"a request was readable on a device of {node}")
         expect(page, _PAGE, "the page")
 
     def built_image(self, number):
@@ -281,14 +281,13 @@ class Features:
 
 @contextmanager
 def _sniffing(node, marker):
-    """Capture the packets on the node's link that contain the marker."""
+    """Capture the packets on the node's devices that contain the marker."""
     packets, over = [], threading.Event()
 
     def open_cable():
         kernel.enter(f"/proc/{node.pid}/ns/net", kernel.CLONE_NEWNET)
-        cable = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+        cable = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ALL_PROTOCOLS))
         cable.settimeout(0.1)
-        cable.bind(("eth0", _ALL_PROTOCOLS))
         return cable
 
     def read(cable):

@@ -19,6 +19,7 @@ from unittest import mock
 from flota.lab import Lab, cgroups, kernel, layout, machine, network
 from tests.cluster import labs
 from tests.cluster.waiting import wait_until
+from tests.cluster.wireguard_clock import set_wireguard_clock
 from tests.storm import image
 
 NODES = ("m1", "m2", "m3", "w1", "w2", "w3")
@@ -109,8 +110,12 @@ class Machines:
     def advance_clocks(self, seconds):
         self._ahead += seconds
         for node in NODES:
-            (self._clocks / "next").symlink_to(str(self._ahead))
-            (self._clocks / "next").replace(self._clocks / node)
+            self._set_clock(node, self._ahead)
+
+    def _set_clock(self, node, seconds_ahead):
+        (self._clocks / "next").symlink_to(str(seconds_ahead))
+        (self._clocks / "next").replace(self._clocks / node)
+        set_wireguard_clock(self._lab.nodes[node], seconds_ahead)
 
     def power_off(self, *nodes):
         """The nodes lose power at the same time, and their disks lose the writes that were not synced."""
@@ -132,11 +137,11 @@ class Machines:
 
     @contextmanager
     def wrong_clock(self, node, seconds_ahead):
-        (self._clocks / node).symlink_to(str(seconds_ahead))
+        self._set_clock(node, self._ahead + seconds_ahead)
         try:
             yield
         finally:
-            (self._clocks / node).unlink()
+            self._set_clock(node, self._ahead)
 
     @contextmanager
     def losing_packets(self, node, percent):
@@ -249,5 +254,5 @@ def booted(replacements, python=None, tls_clocks=False, small=False):
                 disk.unmount()
 
         labs.fork_commands(lab)
-        lab._form([] if small else [image.archive()], swarm=True, heartbeat=0, say=print, encrypts=False)
+        lab._form([] if small else [image.archive()], swarm=True, heartbeat=0, say=print)
         yield lab, Machines(lab, folder, disks)

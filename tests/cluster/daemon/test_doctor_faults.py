@@ -129,7 +129,8 @@ def test_doctor_probes_the_reverse_proxy_and_reports_udp_ports_as_untested(
 
 @pytest.mark.parametrize("updates", [3, *soak([30])])
 def test_lost_handshakes_and_task_churn_are_not_reported_as_faults(make_lab: MakeLab, updates: int) -> None:
-    lab = make_lab(1, 1)
+    # The tunnels between nodes would hide the handshakes of encrypted networks from the switch.
+    lab = make_lab(1, 1, encrypts=False)
     # Drop the first two handshake responses, as if both ends had initiated simultaneously twice.
     lose = "udp dport 51820-51821 @th,64,8 2 numgen inc mod 1000 < 2 drop"
     on_the_wire(lab, f"table bridge lossy {{ chain forward {{ type filter hook forward priority 0; {lose}; }}; }}")

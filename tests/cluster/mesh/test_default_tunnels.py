@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.xdist_group("default_tunnels"), pytest.mark.timeout(30
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with lab_up(1, 1, encrypts=True) as made:
+    with lab_up(1, 1) as made:
         on_the_wire(made, "-f", "-", input=WATCH)
         placed = ("--constraint", "node.hostname==w1", "-p", "8080:80")
         made.nodes["m1"].flota("service", "create", "-q", "--name", "web", *placed, *SERVER)

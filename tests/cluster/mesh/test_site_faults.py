@@ -87,7 +87,7 @@ def check_a_node_without_wireguard_sends_no_plaintext_and_doctor_reports_the_cau
 
 @pytest.mark.timeout(900)
 def test_a_blocked_tunnel_under_each_policy_and_a_node_without_wireguard(make_lab: MakeLab) -> None:
-    lab = make_lab(1, 2, sites=["public=m1,w1,w2"])
+    lab = make_lab(1, 2, sites=["public=m1,w1,w2"], encrypts=False)
     m1 = lab.nodes["m1"]
     with LabSwarm(lab) as swarm:
         defaults = swarm.control().GetCluster(GetClusterRequest(), timeout=TIMEOUT).cluster.spec

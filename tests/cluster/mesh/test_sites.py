@@ -21,7 +21,8 @@ MTUS = (1370, 1290)
 
 @pytest.fixture(scope="module")
 def sites() -> Iterator[LabSwarm]:
-    with lab_up(1, 4, sites=["nat=w1,w2", "home=w3", "home=w4"]) as lab, LabSwarm(lab) as swarm:
+    # Between sites, even a swarm that has declined the default sends no clear text.
+    with lab_up(1, 4, sites=["nat=w1,w2", "home=w3", "home=w4"], encrypts=False) as lab, LabSwarm(lab) as swarm:
         network.inside(machine.find(lab.name)["switch"], ["nft", "-f", "-"], WATCH)
         flota = lab.nodes["m1"].flota
         flota("network", "create", "plain")

@@ -5,6 +5,7 @@ import sys
 
 from tests.cluster.problems.frame import row
 from tests.cluster.waiting import wait_until
+from tests.cluster.wireguard_clock import set_wireguard_clock
 
 # A FUSE file system that never answers lookups. The callers cannot be killed until the server exits.
 HANGING_SHARE = """
@@ -49,7 +50,7 @@ def in_ingress(scene, node, *command):
 )
 def large_packets_are_lost(scene):
     scene.service("far", "-p", "8081:80", *on("w1"))
-    rule = f"ip saddr {scene.nodes['m1'].address} udp dport 4789 meta length gt 1400 drop"
+    rule = f"ip saddr {scene.nodes['m1'].address} udp dport 51822 meta length gt 1400 drop"
     chain = f"chain fault {{ type filter hook prerouting priority raw; {rule}; }}"
     scene.nodes["w1"].exec(["nft", f"table inet fault {{ {chain}; }}"])
     yield
@@ -139,7 +140,10 @@ def port_of_the_dashboard_is_taken(scene):
 @row("clock-skew", "conditions", "w2", r"its clock is \d+ s ahead of the leader's")
 def clock_is_fast(scene):
     scene.fault("w2", "clock").write_text("30")
-    yield
+    set_wireguard_clock(scene.nodes["w2"], 30)
+    problem = yield
+    scene.run_fix(problem)
+    set_wireguard_clock(scene.nodes["w2"], 0)
 
 
 @row(
