@@ -23,10 +23,9 @@ def test_a_shared_flag_is_described_once_and_linked():
     follow = click.Option(["-f", "--follow"], is_flag=True, help="Keep printing.")
     tail = click.Option(["--tail"], help="The last lines.")
     found = sections(events=[follow], logs=[follow, tail], stats=[follow, tail])
-    assert "| `-f, --follow` | Keep printing. |" in found["events"]
-    assert "| `--tail TEXT` | The last lines. |" in found["logs"]
-    assert "* As in [events](#flota-events): `--follow`\n" in found["logs"]
-    assert "* As in [events](#flota-events): `--follow`\n* As in [logs](#flota-logs): `--tail`\n" in found["stats"]
+    assert "* `-f, --follow`: Keep printing.\n" in found["events"]
+    assert "* `--tail TEXT`: The last lines.\n* Shared: [`--follow`](#flota-events)\n" in found["logs"]
+    assert "* Shared: [`--follow`](#flota-events), [`--tail`](#flota-logs)\n" in found["stats"]
     assert "".join(found.values()).count("Keep printing.") == 1
 
 
@@ -35,5 +34,19 @@ def test_a_flag_with_another_meaning_is_described_again():
         prune=[click.Option(["--force"], is_flag=True, help="Do not ask.")],
         update=[click.Option(["--force"], is_flag=True, help="Replace all tasks.")],
     )
-    assert "| `--force` | Replace all tasks. |" in found["update"]
-    assert "As in" not in found["update"]
+    assert "* `--force`: Replace all tasks.\n" in found["update"]
+    assert "Shared" not in found["update"]
+
+
+def test_an_update_links_to_the_flags_of_a_creation_and_loses_no_spelling():
+    found = sections(
+        create=[click.Option(["--env"], help="A variable."), click.Option(["--init"], is_flag=True, help="Run init.")],
+        update=[
+            click.Option(["--env-add"], help="Add: A variable."),
+            click.Option(["--env-rm"], metavar="KEY", help="Remove."),
+            click.Option(["--dns-rm"], metavar="ADDRESS", help="Remove."),
+            click.Option(["--init/--no-init"], help="Run init."),
+        ],
+    )
+    assert "* `--env-rm KEY`, `--dns-rm ADDRESS`: Remove.\n" in found["update"]
+    assert "* Shared: [`--env-add`, `--init`, `--no-init`](#flota-create)\n" in found["update"]
