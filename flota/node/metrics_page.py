@@ -16,7 +16,9 @@ from prometheus_client.registry import Collector
 import flota.manager
 import flota.worker
 from flota.base.metrics.exposition import WrittenFamily
+from flota.manager.alerts.loop import MESSAGES
 from flota.manager.clocks.clock import SteadyClock
+from flota.manager.controllers.git_sync.loop import metric_families
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
 from flota.manager.problems.loop import Problems
@@ -33,12 +35,13 @@ from flota.worker.metrics import TaskStates
 
 _INTRODUCTION = """# Metrics
 
-What the processes of a node tell Prometheus, each on a port of its own: a manager on 9323 (`flota daemon
---manager-metrics`), the worker of every node on 9324 (`--worker-metrics`). Each has `process_*` and `python_*` besides.
-[monitoring.md](../guides/monitoring.md) says what to do with it. This page is made by `make docs`.
+A manager serves its metrics on port 9323 (`flota daemon --manager-metrics`), and the worker of every node on port 9324
+(`--worker-metrics`). Both also export `process_*` and `python_*`. For the setup, see
+[Monitor with Prometheus and Grafana](../guides/monitoring.md). `make docs` generates this page.
 
-Names that begin with `flota_` are flota's own. `swarm_*` and `engine_daemon_*` are what Docker's daemon calls the same
-figures, `container_*` and `machine_*` are cAdvisor's: dashboards and alerts that were made for those go on.
+Names that begin with `flota_` are flota's own. `swarm_*` and `engine_daemon_*` are the names of Docker's daemon, and
+`container_*` and `machine_*` those of cAdvisor, so existing dashboards and alerts keep working. flota has no
+`swarm_store_*`.
 """
 _CONTAINERS = """
 Every `container_*` series has the labels `id`, `name`, `image` and `container_label_*`: one for each label of the
@@ -87,7 +90,8 @@ def manager_rows() -> list[Row]:
     registry = _Registry()
     swarm_metrics.show(StoreMetrics(Store(), registry), RaftMetrics(registry), "swarm", "node", registry)
     registry.register(ProblemMetrics(Problems(Store(), SteadyClock())))
-    return _rows([*registry.collectors, *_of_modules(flota.manager)])
+    followed_stacks: Any = SimpleNamespace(collect=metric_families)
+    return _rows([*registry.collectors, MESSAGES, followed_stacks, *_of_modules(flota.manager)])
 
 
 def worker_rows() -> list[Row]:

@@ -23,6 +23,15 @@ from flota.v1.store_pb2 import StoreAction
 _MAX_SPREAD = 60.0
 
 
+def metric_families() -> tuple[GaugeMetricFamily, GaugeMetricFamily]:
+    """Return the metrics of followed stacks, without samples."""
+    polled = GaugeMetricFamily(
+        "flota_stack_git_last_look_timestamp_seconds", "When a followed repository last answered.", labels=["stack"]
+    )
+    state = GaugeMetricFamily("flota_stack_git_state", "1 for a followed stack's state.", labels=["stack", "state"])
+    return polled, state
+
+
 class FollowedStacks(KeyedController[str], Collector):
     """The keys are the ids of followed stacks. The RPC handlers for followed stacks also use this object."""
 
@@ -77,10 +86,7 @@ class FollowedStacks(KeyedController[str], Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Called in the thread that answers /metrics."""
-        polled = GaugeMetricFamily(
-            "flota_stack_git_last_look_timestamp_seconds", "When a followed repository last answered.", labels=["stack"]
-        )
-        state = GaugeMetricFamily("flota_stack_git_state", "1 for a followed stack's state.", labels=["stack", "state"])
+        polled, state = metric_families()
         for stack in filter(None, map(self._store.followed_stacks.get, list(self._syncers))):
             polled.add_metric([stack.name], self.looked_at(stack))
             self.add_preparation(shown := copy.deepcopy(stack))

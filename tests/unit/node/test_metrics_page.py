@@ -1,14 +1,25 @@
 """The metrics reference matches the code."""
 
+import re
 from pathlib import Path
 
 from flota.node.metrics_page import manager_rows, page, worker_rows
 
-PAGE = Path(__file__).parents[3] / "docs/reference/metrics.md"
+ROOT = Path(__file__).parents[3]
+PAGE = ROOT / "docs/reference/metrics.md"
 
 
 def test_the_page_is_current() -> None:
     assert PAGE.read_text() == page(), "python -m flota.node.metrics_page docs/reference/metrics.md"
+
+
+def test_the_page_lists_the_metrics_of_all_modules() -> None:
+    sources = [path.read_text() for package in ("manager", "worker") for path in (ROOT / package).rglob("*.py")]
+    declaration = re.compile(r'(?:Counter|Gauge|Histogram|MetricFamily)\(\s*"(flota_\w+)"')
+    names = {name for source in sources for name in declaration.findall(source)}
+    assert len(names) > 20
+    text = PAGE.read_text()
+    assert [name for name in names if f"`{name}" not in text] == []
 
 
 def test_names_follow_the_rules_of_prometheus() -> None:
