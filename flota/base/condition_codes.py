@@ -42,8 +42,8 @@ class Code(StrEnum):
         "network",
         "cannot apply {subject}: {cause}",
         "on {node}: journalctl -u flota; check its kernel settings and other firewalls",
-        meaning="A node's kernel has refused a route, a neighbour entry, a firewall rule, a tunnel or an address "
-        "for over 15 seconds. The node applies everything else, and keeps retrying.",
+        meaning="A node's kernel keeps refusing a route, a neighbour entry, a firewall rule, a tunnel or an address. "
+        "The node applies everything else, and keeps retrying.",
         remedy="The text has the kernel's reason. Run `flota doctor` on the node, which checks kernel modules, "
         "settings and other firewalls.",
         is_critical=True,
@@ -53,9 +53,8 @@ class Code(StrEnum):
         "{subject} keeps failing: {cause}",
         "on {node}: journalctl -u flota",
         meaning="A component of a node keeps failing: a background loop, a child process such as the manager or the "
-        "dashboard, or a write to its disk. The problem ends up to 90 seconds after the last failure. A "
-        "condition that a node of a newer release reports, and that the leader does not know, also has this "
-        "code.",
+        "dashboard, or a write to its disk. This code also stands for a node's conditions that the leader's release "
+        "does not know.",
         remedy="Remove the cause that the text names. `journalctl -u flota` on the node has the details.",
     )  # fmt: skip
     CERTIFICATE_NOT_RENEWED = "node-certificate-not-renewed", Listing(
@@ -106,8 +105,8 @@ class Code(StrEnum):
         "node",
         "{subject} was restarted: {cause}",
         "on {node}: journalctl -u flota",
-        meaning="A manager was restarted, because its event loop had used 30 seconds of processor time without "
-        "turning. A paused machine or a slow disk does not cause this. The problem ends after an hour.",
+        meaning="A manager was restarted because it was stuck in a computation. A paused machine or a slow disk does "
+        "not cause this. The problem is listed for an hour.",
         remedy="This is a defect of flota. Report it with the stack that `journalctl -u flota` on the node shows, "
         "and do not repeat the request that preceded it.",
     )  # fmt: skip
@@ -150,10 +149,9 @@ class Code(StrEnum):
         "Docker's container {subject} writes to {cause}",
         "on {node}: docker update --restart no {subject} && docker stop {subject}; then check the data",
         meaning="A running container of Docker may write to a folder to which a task on that machine may write too. "
-        "Two database servers on one folder lose committed data. If the container mounts only a part of "
-        "the task's folder, the problem is advice, unless that folder's data was [taken over](take-over.md) "
-        "from Docker. A mount of a directory above the folder does not count. A node asks the Docker at "
-        "`/run/docker.sock` every 20 seconds.",
+        "Two database servers on one folder lose committed data. It is advice if the container mounts only a part of "
+        "a folder that was not [taken over](take-over.md). flota asks only the Docker at `/run/docker.sock`, and "
+        "ignores mounts of directories above the folder.",
         remedy="Stop Docker's container and whatever has started it, and check the data. If both are meant to "
         "share the folder, mount it read-only in one of them, or acknowledge the problem.",
         is_critical=True,
@@ -174,8 +172,7 @@ class Code(StrEnum):
         "network",
         "its connection tracking table (conntrack) is nearly full: {cause}",
         "on {node}: sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))",
-        meaning="A node's connection tracking table is 90 % full. When it is full, the kernel drops new "
-        "connections. The problem ends below 80 %.",
+        meaning="A node's connection tracking table is 90 % full. When it is full, the kernel drops new connections.",
         remedy="Raise the sysctl `net.netfilter.nf_conntrack_max`, also in `/etc/sysctl.d`, or have clients reuse "
         "their connections.",
     )  # fmt: skip

@@ -9,11 +9,10 @@ CONTROLLER_FAILING = Code(
     "controller-failing",
     "swarm",
     WARNING,
-    meaning="A controller of the leader has raised an exception three times in a row. This is a defect in flota. The "
-    "controller is retried with backoff, and the other controllers keep working. Until it recovers, its work (such as "
-    "backups or notifications) is not done, for the named object or for all.",
-    remedy="The leader's log has the traceback; please report it. If the problem names an object, changing or removing "
-    "that object may help. The problem clears about a minute after the last exception.",
+    meaning="A controller of the leader keeps raising an exception, so its work, such as backups or notifications, is "
+    "not done. This is a defect in flota. The other controllers keep working.",
+    remedy="Report it with the traceback from the leader's log. If the problem names an object, changing or removing "
+    "that object may help.",
     admin_only=True,
 )
 

@@ -19,10 +19,9 @@ PATH_LOSS = Code(
     conditions.Code.PATH_LOSS.value,
     "network",
     CRITICAL,
-    meaning="Full-size or TCP probes from one node to tasks of another have been lost for about 20 seconds, while both "
-    "nodes reach the managers. Published ports, routes and connections between services lose traffic on that path. A "
-    "steady loss of a few percent is a warning. A node with several such paths has one problem that names the other "
-    "ends.",
+    meaning="Packets from one node to the tasks of another are lost, although both nodes reach the managers. "
+    "Published ports, routes and connections between services lose traffic on that path. A loss of a few percent is a "
+    "warning.",
     remedy="`flota network doctor` tells a firewall from a wrong MTU. Open UDP ports 4789 and 51820 to 51822 "
     "between the nodes. If only large packets are lost, lower the MTU of the nodes' interfaces, "
     "and restart flota there. If only TCP is lost, turn off checksum offload on both nodes with "
@@ -33,8 +32,8 @@ BALANCER_LOSS = Code(
     "network",
     CRITICAL,
     meaning="Probes to a published port, a virtual address or a port of the reverse proxy get no answer, although the "
-    "paths to other nodes work. If one node finds that, another program has probably changed its firewall rules. If "
-    "several find it for the same service, the problem is that service's.",
+    "paths to other nodes work. If only one node is affected, another program has probably changed its firewall "
+    "rules.",
     remedy="`flota network doctor` tries the ports on all nodes. Restarting flota on a node loads its rules again, "
     "and `flota service update --force` replaces the tasks.",
     # The other nodes need up to one probe interval to find the same loss, or its cause.

@@ -30,9 +30,8 @@ JOB_FAILED = Code(
     "job-failed",
     "run",
     WARNING,
-    meaning="A job has failed, or has found no node for ten minutes. Or a scheduled run has timed out, was missed or "
-    "refused, waits for a job that has failed, has caused later runs to be skipped for an hour, or is the third in a "
-    "row to be cancelled.",
+    meaning="A job has failed, or has found no node for ten minutes. For a scheduled job, this also covers runs that "
+    "time out, are missed or refused, keep being skipped or cancelled, or wait for a failed job.",
     remedy="Read `flota logs SERVICE`, and `flota service runs SERVICE` for a schedule. `flota service explain "
     "SERVICE` shows why a job gets no node. The problem clears when a run succeeds; `flota service run SERVICE` "
     "starts one now.",

@@ -29,19 +29,12 @@ NOT_LISTENING = Code(
     "service-not-listening",
     "network",
     WARNING,
-    meaning="No task of a service listens on any port, although its previous version did, or all earlier replicas of "
-    "the same version. Sockets that [clients cannot reach](services.md#sockets-that-count) do not count, nor do "
-    "earlier ports between 32768 and 60999, which the kernel may have chosen, unless two replicas or two versions "
-    "have shared them. The problem "
-    "ends when a task listens, or when you set `--wait-for-ports`. It is only advice if the tasks listen, but none of "
-    "them on an unpublished port that all replicas of an earlier version had. That advice appears after a minute, and "
-    "lasts until the port returns or you set `--wait-for-ports`.",
-    remedy="Read `flota logs SERVICE`, and roll back a version that hangs. With the [list of "
-    "ports](services.md#listed-ports) that the problem names, such a version fails its update. If the program only "
-    "starts slowly, set that list too: updates then wait for it, and with `--update-order start-first` the old tasks "
-    "serve meanwhile. A health check of the port with a long enough `--health-start-period` also keeps "
-    "`service-replicas` pending. If the service need "
-    "not listen any more, set `--wait-for-ports none`. If it has dropped a port on purpose, list its other ports.",
+    meaning="No task of a service listens on a port that [clients can reach](services.md#sockets-that-count), "
+    "although its earlier tasks did. It is only advice if the tasks listen on other ports, and just an unpublished "
+    "port is missing.",
+    remedy="Read `flota logs SERVICE`, and roll back a version that hangs. [List the service's "
+    "ports](services.md#listed-ports) with `--wait-for-ports`, so that updates wait for a slow program and fail for "
+    "one that hangs. If the service need not listen any more, set `--wait-for-ports none`.",
     grace=5,
     delay=30,
 )

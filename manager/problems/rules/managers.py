@@ -55,8 +55,8 @@ DIVERGED = Code(
     "manager-diverged",
     "node",
     CRITICAL,
-    meaning="A manager's log conflicts with the leader's and it has not caught up by itself, or its state has another "
-    "hash than the others'. Managers of the same release compare hashes every five minutes.",
+    meaning="A manager's log conflicts with the leader's and it has not caught up by itself, or its state differs "
+    "from that of the other managers.",
     remedy="Demote it, and promote it again once it is a worker; it then gets a new copy of the state. To keep its "
     "state too, first copy its `/var/lib/flota/raft`.",
     grace=20,

@@ -11,9 +11,8 @@ DISK_FULL = Code(
     "disk",
     WARNING,
     meaning="A file system that flota writes to has less than 5 % and less than 1 GiB left, or is short of inodes. It "
-    "is critical when nothing is free. If it holds the state directory, the node gets no new tasks until it has one "
-    "and a half times that, and the text names the volumes, logs and writable layers that take a tenth of the used "
-    "space or more.",
+    "is critical when nothing is free. If it holds the state directory, the node gets no new tasks until one and a "
+    "half times that space is free.",
     remedy="`flota system df -v` shows what takes the space. `flota image prune` and `flota volume prune` free some. "
     "You can also [delete files from a volume](disk.md#deleting-files-from-a-volume).",
     short_id=True,
@@ -23,7 +22,7 @@ PRESSURE = Code(
     "node",
     WARNING,
     meaning="A node has less than 5 % and less than 256 MiB of its memory left, or less than 5 % of its process ids. "
-    "It gets no new tasks until it has one and a half times that.",
+    "It gets no new tasks until one and a half times that amount is free.",
     remedy="`flota stats` shows what each task uses. Limit the largest with `--limit-memory` or `--limit-pids`, or "
     "move services to other nodes.",
     grace=20,

@@ -16,10 +16,8 @@ NOTIFIER_FAILING = Code(
     "notifier-failing",
     "swarm",
     WARNING,
-    meaning="The leader cannot deliver a notifier's messages, or a heartbeat. It keeps retrying, and tells the other "
-    "notifiers. If the receiver refuses a message and its summary for good, the message is dropped instead. That is "
-    "listed for a day, and for as long as one of its alerts is open, or until a test is delivered. The open "
-    "alerts are then sent again.",
+    meaning="The leader cannot [deliver](notifications.md#delivery) a notifier's messages or a heartbeat, or has "
+    "dropped a message that the receiver refuses. It tells the other notifiers.",
     remedy="`flota notify test NAME` tries it now. Every manager must be able to reach the receiver. If the URL is no "
     "longer valid, remove the notifier and add it again.",
     delay=30,

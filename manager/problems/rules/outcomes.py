@@ -22,10 +22,8 @@ ROUTE_FAILING = Code(
     conditions.Code.ROUTE_FAILING.value,
     "route",
     CRITICAL,
-    meaning="At least half of an HTTP route's requests through one node have failed for 25 seconds, and at least ten. "
-    "The text has the status, and says whether the tasks sent it, could not be connected to, or did not answer. "
-    "[Not every error counts](alarms.md#failed-requests). The problem ends when requests succeed for 10 "
-    "seconds, or 90 seconds after the last failure. [Short outages add up](alarms.md#short-outages).",
+    meaning="At least half of an HTTP route's requests through one node keep [failing](alarms.md#failed-requests). A "
+    "few failed requests are not enough. [Short outages add up](alarms.md#short-outages).",
     remedy="Read `flota logs SERVICE`, and check the route's port, protocol and timeout. If an update is the cause, "
     "run `flota service rollback SERVICE`. If the requests are long polls, give the route a `timeout=` that is longer "
     "than a poll.",
@@ -34,9 +32,8 @@ NOT_ACCEPTING = Code(
     conditions.Code.TASK_NOT_ACCEPTING.value,
     "network",
     CRITICAL,
-    meaning="A program listens on a published or routed port, but its queue of connections has been full for 10 "
-    "seconds, so new connections time out. The program hangs or is overloaded. The problem ends 30 seconds after the "
-    "queue has drained.",
+    meaning="A program listens on a published or routed port, but its queue of connections stays full, so new "
+    "connections time out. The program hangs or is overloaded.",
     remedy="`flota service update --force SERVICE` replaces the tasks; with a health check, flota does that by itself. "
     "Scale an overloaded service up.",
 )
@@ -52,10 +49,8 @@ NAME_SERVER_DOWN = Code(
     conditions.Code.NAME_SERVER_DOWN.value,
     "network",
     CRITICAL,
-    meaning="A name server to which a node forwards its tasks' queries has answered none for 20 seconds, and has "
-    "missed at least five. SERVFAIL and REFUSED count as missed once three domains have got nothing else. It is a "
-    "warning if another server answers instead. The problem ends with the first good answer, "
-    "or 90 seconds after the last query.",
+    meaning="A name server to which a node forwards its tasks' queries does not answer, or fails every query. It is a "
+    "warning if another server answers instead.",
     remedy="Start the server, or replace it in the node's `/etc/resolv.conf` or the service's `--dns`. A change of "
     "the file applies to running tasks.",
 )

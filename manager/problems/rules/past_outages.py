@@ -21,8 +21,8 @@ LEADER_OUTAGE = Code(
     "leader-outage",
     "swarm",
     WARNING,
-    meaning="The managers had no leader for 30 seconds or more, so nothing was changed, replaced or reported. The next "
-    "leader lists this for ten minutes. A shorter time with three failed elections is listed as pending.",
+    meaning="The managers had no leader for 30 seconds or more, so nothing was changed, replaced or reported. The "
+    "next leader lists this for ten minutes.",
     remedy="Read the managers' logs of that time. Usual causes are managers that were down, a partition, and slow "
     "disks.",
 )

@@ -45,9 +45,8 @@ AFFINITY = Code(
     "affinity-broken",
     "replicas",
     WARNING,
-    meaning="A task breaks a `same-node` or `other-node` constraint, and has not moved: no node can take it, it is "
-    "tied to its node, or one of the two services is not ready. It is advice for a task from before 0.5.0, which "
-    "moves only with its next update.",
+    meaning="A task breaks a `same-node` or `other-node` constraint, and cannot move: no node can take it, it is tied "
+    "to its node, or one of the two services is not ready.",
     remedy="`flota service explain --nodes SERVICE` shows why each node refuses the task. Make room, move the task's "
     "volume, or remove the constraint.",
     grace=5,

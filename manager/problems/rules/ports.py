@@ -28,10 +28,9 @@ NO_BACKEND = Code(
     "port-no-backend",
     "network",
     CRITICAL,
-    meaning="A service's tasks do not listen on the target of a published TCP port, so connections are refused. "
-    "It is a warning if other tasks or other ports of the service work, and advice if the service is scaled to zero. "
-    "Ranges of three or more ports are not checked, because programs often open those on demand. Nor are tasks in "
-    "the host's network.",
+    meaning="A service's tasks do not listen on the target of a published TCP port, so connections are refused. It is "
+    "a warning if other tasks or ports of the service work, and advice if the service is scaled to zero. flota does "
+    "not check ranges of three or more ports, or tasks in the host's network.",
     remedy="Publish the port that the program listens on, and have it listen on 0.0.0.0. Remove a port that is not "
     "needed with `flota service update --publish-rm`. Give a program that starts slowly a health check.",
     grace=20,

@@ -41,11 +41,9 @@ NO_BACKEND = Code(
     "route-no-backend",
     "route",
     CRITICAL,
-    meaning="A route answers 503 although its service has all the tasks it should have: no task listens on the route's "
-    "port, the service is scaled to zero, or its tasks have completed. It is a warning if only some tasks do not "
-    "listen, and for a service that is scaled to zero. A service that is stopped or asleep is not reported, nor is one "
-    "that never had replicas and shares its hosts with `flota.shared-with`. One that lacks tasks has "
-    "`service-replicas`.",
+    meaning="A route answers 503 although its service lacks no task: no task listens on the route's port, the service "
+    "is scaled to zero, or its tasks have completed. It is a warning if some tasks do listen, or if the service is "
+    "scaled to zero. A service that is stopped or asleep is not reported.",
     remedy="Name the program's port in the route, and have the program listen on 0.0.0.0. Scale the service up, or "
     "stop it with `flota service stop SERVICE`.",
     delay=30,
@@ -55,8 +53,8 @@ MISCONFIGURED = Code(
     "route",
     WARNING,
     meaning="A route is closed (403) because something that it names is missing or unsupported, or HAProxy refuses "
-    "it (503), or part of a service's labels has no effect, or a service publishes port 80 or 443 and gets the "
-    "requests for all routes.",
+    "the route (503). This code also covers labels without effect, and a service that takes the requests of all "
+    "routes by publishing port 80 or 443.",
     remedy="`flota route ls` shows the state of every route. Correct the route or the labels, and deploy again.",
     delay=30,
 )
@@ -64,9 +62,9 @@ PROXY_DOWN = Code(
     "proxy-down",
     "route",
     CRITICAL,
-    meaning="A node that should answer routes does not, no running node fulfils --front-door-constraint, a floating "
-    "address is on a node that does not fulfil it, or nodes cannot pass requests for the dashboard to a manager. "
-    "It is a warning if another program has port 80, and HTTPS works.",
+    meaning="A node's reverse proxy does not answer, or cannot pass the dashboard's requests to a manager. Or "
+    "`--front-door-constraint` excludes all running nodes, or the holder of a floating address. It is a warning if "
+    "HTTPS works, and another program has port 80.",
     remedy="The problem names the cause. Usually HAProxy is not installed, or another program has port 80 or 443. "
     "If HAProxy hangs, end its process, and flota starts a new one.",
 )

@@ -65,13 +65,10 @@ REPLICAS = Code(
     "service-replicas",
     "replicas",
     WARNING,
-    meaning="A service has fewer ready tasks than it should. A task that fails its health check, or whose node is "
-    "down, is not ready. It is critical if no task is ready. A rolling update may take away as many tasks as its "
-    "parallelism, but not all. A global service that publishes a port needs at least one task. The problem stays "
-    "pending while new tasks are within their health check's start period, or are less than a minute old and join "
-    "ready ones, unless they replace failed ones. It does not begin during a new task's minute of waiting for an "
-    "unpublished port. It is advice while a service without ports and routes has exited "
-    "with status 0, and waits for its restart delay.",
+    meaning="A service has fewer ready tasks than it should, beyond those that a rolling update may take away. It is "
+    "critical if no task is ready. The problem stays pending while new tasks are within their health check's start "
+    "period. It is advice while a service without ports and routes has exited with status 0, and waits for its "
+    "restart delay.",
     remedy="`flota service ps SERVICE` shows why tasks fail, and `flota service explain SERVICE` why they get no node.",
     delay=60,
     cumulative=True,
@@ -82,7 +79,7 @@ CRASHING = Code(
     "replicas",
     WARNING,
     meaning="A replica has crashed or run out of memory three times, less than 30 minutes apart. The problem clears "
-    "when its task has run twice as long as the crashed ones, and for at least 30 seconds.",
+    "when its task has run much longer than the crashed ones.",
     remedy="Read `flota logs SERVICE`. If tasks run out of memory, raise `--limit-memory`, or "
     "`--reserve-memory` if their node is full. If a volume is damaged, repair it with "
     "`flota run --volumes SERVICE.SLOT COMMAND`.",
@@ -91,10 +88,8 @@ REPEATING = Code(
     "service-repeating",
     "replicas",
     ADVICE,
-    meaning="A replica of a stack's service has exited with status 0 twice in a row, and was restarted each time. "
-    "Docker Compose runs a service without `restart` only once. A service is not listed if its file sets a restart "
-    "policy, or if it has a longer restart delay. "
-    "The problem clears when a task has run twice as long as the one before it, and for at least 30 seconds.",
+    meaning="A replica of a stack's service keeps exiting with status 0 and being restarted, and its file sets no "
+    "restart policy. Docker Compose runs a service without `restart` only once.",
     remedy='If the service is meant to run once, set `restart: "no"`. If it is meant to repeat, set '
     "`restart: always`, or acknowledge the problem.",
 )
@@ -103,8 +98,7 @@ IMAGE_ON_ONE_NODE = Code(
     "copies",
     WARNING,
     meaning="Only one node has the image of a service. No registry has it, and no other node can keep a copy, so the "
-    "service cannot start again if that node is lost. The problem is pending for a minute after another node has "
-    "become ready.",
+    "service cannot start again if that node is lost.",
     remedy="Push the image to a registry and update the service, or make a second node available.",
     short_id=True,
 )
