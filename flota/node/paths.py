@@ -21,7 +21,7 @@ class CannotStart(Exception):
 
 @dataclass(frozen=True)
 class NodePaths:
-    """The paths in the state and run directories (also listed in docs/reference/files.md)."""
+    """The paths in the state and run directories (docs/reference/files.md lists the main ones)."""
 
     state: Path
     run: Path
