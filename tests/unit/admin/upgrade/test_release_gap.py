@@ -11,7 +11,7 @@ from flota.admin.upgrade import plan, run
 from flota.admin.upgrade.release_gap import gap_to
 from flota.cli.commands import setup, upgrade
 from flota.integrations.package_files import NOT_PACKAGED
-from flota.specs.features import OLDEST_LEVEL
+from flota.specs.features import LEVEL, OLDEST_LEVEL
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 from flota.v1.upgrades_pb2 import NodeRelease
@@ -133,3 +133,9 @@ def test_the_check_names_the_services_that_block_a_failover(swarm, flota):
         swarm.run(swarm.cluster.put(one))
     [warning] = flota("upgrade", "--check").err.splitlines()
     assert "volume data does not fail over to its copy, because service db also needs bind source /srv" in warning
+
+
+def test_the_check_has_no_steps_for_a_swarm_whose_upgrade_is_final(swarm, flota):
+    set_up(swarm, "0.12.0", "0.12.0", level=LEVEL)
+    swarm.run(swarm.cluster.put(service("db", "data,copies=2,on-loss=copy", "/srv")))
+    assert flota("upgrade", "--check").err == ""

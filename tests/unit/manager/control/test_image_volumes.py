@@ -2,11 +2,10 @@
 
 import json
 from contextlib import nullcontext
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from flota.admin.upgrade.image_volumes import warn_of_kept_writes
+from flota.admin.upgrade.user_steps import user_steps
 from flota.manager.control.services import findings_of, update_as_requested
 from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.findings import interruptions
@@ -306,14 +305,10 @@ async def test_drift_is_not_undone_if_that_loses_files(swarm, after, words, hold
         await admit_in_steps(Stage.PLAN, Proposal(await op.trial(), op, origin, [Change(before, after)], plan=plan))
 
 
-async def test_the_check_before_an_upgrade_names_a_volume_whose_writes_will_be_kept(capsys):
+def test_the_check_before_an_upgrade_names_a_volume_whose_writes_will_be_kept():
     specs = {"one": text(), "two": text(rest=TWO_REPLICAS), "unnamed": text(mount=UNNAMED)}
     listed = [Service(id=name, spec=spec(name, given)) for name, given in specs.items()]
     status = {"container": {"unmounted_volumes": ["/db/data", "/tmp"]}}
     tasks = [Task(service_id=name, slot=1, desired_state="TASK_STATE_RUNNING", status=status) for name in specs]
-    control = Mock(
-        ListServices=AsyncMock(return_value=Mock(services=listed)), ListTasks=AsyncMock(return_value=Mock(tasks=tasks))
-    )
-    await warn_of_kept_writes(Mock(control=control))
-    [line] = capsys.readouterr().err.splitlines()
+    [line] = user_steps(listed, tasks, [])
     assert ("service one " in line, "`volumes: [/db/data]`" in line) == (True, True)

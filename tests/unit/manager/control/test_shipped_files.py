@@ -3,7 +3,7 @@
 import ast
 from contextlib import nullcontext
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,7 +11,7 @@ import flota.manager
 import flota.specs
 import flota.stacks
 import flota.worker
-from flota.admin.upgrade.image_volumes import warn_of_kept_writes
+from flota.admin.upgrade.user_steps import user_steps
 from flota.manager.findings.data import restored_files
 from flota.manager.operations.admission.image_volumes import FilesAtRisk
 from flota.manager.operations.services import services
@@ -120,16 +120,11 @@ def test_a_given_up_volume_is_named_if_it_does_not_return(wanted, went_back, is_
         (CACHE, ["/app"], False),
     ],
 )
-async def test_an_upgrade_names_the_single_replicas_that_have_written(capsys, rest, written, is_named):
+def test_an_upgrade_names_the_single_replicas_that_have_written(rest, written, is_named):
     service = Service(id="s", spec=spec("web", text(rest=rest)))
     status = {"container": {"written_paths": written}}
     task = Task(service_id="s", slot=1, desired_state="TASK_STATE_RUNNING", status=status)
-    control = Mock(
-        ListServices=AsyncMock(return_value=Mock(services=[service])),
-        ListTasks=AsyncMock(return_value=Mock(tasks=[task])),
-    )
-    await warn_of_kept_writes(Mock(control=control))
-    said = capsys.readouterr().err
+    said = " ".join(user_steps([service], [task], []))
     assert ("web has written to its shipped files at /app" in said, "lost_after: 15s" in said) == (is_named, is_named)
 
 
