@@ -21,6 +21,7 @@ from flota.base.background import in_thread, to_the_end
 from flota.base.fairness import FairLimiter
 from flota.base.files import small_files
 from flota.base.files.path_checks import exists
+from flota.base.processes import process_limits
 from flota.base.threads import Threads
 from flota.specs.rules.mounts import fault_of_options
 from flota.specs.task_states import task_name
@@ -30,7 +31,6 @@ from flota.specs.volumes.volume_labels import DATA_FOLDER
 from flota.v1.types_pb2 import Mount
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
-from flota.worker.runtime.cgroups import process_limits
 from flota.worker.runtime.cgroups.cgroups import Cgroups
 from flota.worker.runtime.configuration import bundle, cdi, devices, host_options, mount_config
 from flota.worker.runtime.configuration.bundle import HostMount

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from flota.base.files import small_files
-from flota.worker.runtime.cgroups.usage import read_number
 
 # The processes and threads that a container's monitor and runtime may need. They have ended when their failure is seen.
 _NEEDED = 16
@@ -21,11 +20,9 @@ class ProcessLimit(NamedTuple):
 
 def of_kernel(proc: Path = Path("/proc")) -> ProcessLimit:
     """Return the lower of the kernel's two limits."""
-    try:
-        used = int(small_files.read(f"{proc}/loadavg").split()[3].partition(b"/")[2])
-    except OSError:
-        used = 0
-    limits = ((read_number(f"{proc}/sys/kernel/{name}"), name) for name in ("pid_max", "threads-max"))
+    threads = _words(f"{proc}/loadavg")[3:4]
+    used = int(threads[0].partition(b"/")[2]) if threads else 0
+    limits = ((_number(f"{proc}/sys/kernel/{name}"), name) for name in ("pid_max", "threads-max"))
     maximum, name = min((limit for limit in limits if limit[0]), default=(0, ""))
     return ProcessLimit(maximum, used, f"sysctl kernel.{name}")
 
@@ -33,7 +30,7 @@ def of_kernel(proc: Path = Path("/proc")) -> ProcessLimit:
 def of_groups(groups: Iterable[Path]) -> list[ProcessLimit]:
     """Return the limit of each control group."""
     return [
-        ProcessLimit(read_number(f"{group}/pids.max"), read_number(f"{group}/pids.current"), f"{group}/pids.max")
+        ProcessLimit(_number(f"{group}/pids.max"), _number(f"{group}/pids.current"), f"{group}/pids.max")
         for group in groups
     ]
 
@@ -44,3 +41,14 @@ def why_exhausted(limits: Iterable[ProcessLimit]) -> str:
         if maximum and maximum - used < _NEEDED:
             return f"the node is at its limit of {maximum} processes and threads ({setting})"
     return ""
+
+
+def _number(file: str) -> int:
+    return next((int(word) for word in _words(file) if word.isdigit()), 0)
+
+
+def _words(file: str) -> list[bytes]:
+    try:
+        return small_files.read(file).split()
+    except OSError:
+        return []
