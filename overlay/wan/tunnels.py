@@ -20,6 +20,8 @@ from flota.overlay.kernel.threads import KernelThread
 from flota.overlay.wan import knocks
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import Links, wan_mtu
+from flota.rpc.auth.identity import Identity
+from flota.rpc.direct_way import answers_directly
 from flota.specs.networks.node_addresses import node_address
 from flota.specs.networks.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import NodeReach
@@ -87,6 +89,14 @@ class Wan:
     def way_to(self, node_id: str, address: str) -> str:
         """Return the address at which this node reaches a node that advertises `address`."""
         return self._underlay.ways.get(node_id, address)
+
+    async def transfer_way_to(self, identity: Identity, node_id: str, address: str, port: int) -> str:
+        """Like `way_to`, but leaves the tunnel if a neighbour's port is open. Only for connections with mutual TLS."""
+        way, own, peer = self.way_to(node_id, address), self._links.own, self._links.peers.get(node_id)
+        if way == address or not (own and own.neighbour and peer and peer.neighbour):
+            return way
+        is_open = await asyncio.to_thread(answers_directly, identity.directory, node_id, peer.vtep, way, port)
+        return peer.vtep if is_open else way
 
     def follow(self, node_id: str) -> None:
         """Apply the model's new node list. The underlay is updated at once, so no task starts with old settings."""

@@ -174,7 +174,7 @@ class ClusterComponents:
             stack.callback(conditions.clear, Code.COMPONENT_FAILING, _IMAGE_SERVER)
         self._images.on_change(lambda: self.description.hold(serving.report(shared, port)))
         self._images.nodes = OtherNodes(
-            self.identity, self.session.image_holders, self.session.claim_layer, self._network.wan.way_to
+            self.identity, self.session.image_holders, self.session.claim_layer, self._network.wan.transfer_way_to
         )
         self._images.ask_for_needs(
             self.session.needed_images, self.session.image_users, self.session.raise_image_checkpoint, self.session

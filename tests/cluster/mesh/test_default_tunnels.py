@@ -1,17 +1,31 @@
 """A new swarm in one private network: nothing is readable on the wire, and a join names what a firewall lacks."""
 
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
-from flota.lab import Lab
+from flota.lab import Lab, machine
 from tests.cluster.labs import lab_up
 from tests.cluster.mesh.sites import SERVER, WATCH, on_the_wire
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("default_tunnels"), pytest.mark.timeout(300)]
+
+TEXT, SIZE = "a line that only the nodes may read", 1 << 20
+# Copies the packets of eth0 to standard output, until standard input ends. 33 is SO_RCVBUFFORCE.
+CAPTURE = """
+import select, socket, sys
+s = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0); s.setsockopt(socket.SOL_SOCKET, 33, 64 << 20)
+s.bind(("eth0", 3)); print("ready", file=sys.stderr, flush=True)
+while s in select.select([s, sys.stdin], [], [])[0]:
+    packet = s.recv(1 << 17); sys.stdout.buffer.write(len(packet).to_bytes(4) + packet)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -38,6 +52,27 @@ def firewall(lab: Lab, rules: str) -> None:
     """Replace the input rules of w1."""
     chain = f"chain input {{ type filter hook input priority 0; {rules} }}"
     lab.nodes["w1"].exec(["nft", f"table inet own {{}}; delete table inet own; table inet own {{ {chain}; }}"])
+
+
+@contextmanager
+def captured(lab: Lab, file: Path) -> Iterator[list[bytes]]:
+    """Capture the Ethernet frames of w1 during the block. The list is filled afterwards."""
+    argv, frames = machine.entering(lab.nodes["w1"].pid, [sys.executable, "-S", "-c", CAPTURE]), []
+    with file.open("w+b") as dump:
+        with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=dump, stderr=subprocess.PIPE) as capture:
+            assert capture.stderr is not None
+            assert capture.stderr.readline() == b"ready\n"
+            yield frames
+            capture.communicate()
+        dump.seek(0)
+        while length := dump.read(4):
+            frames.append(dump.read(int.from_bytes(length)))
+
+
+def bytes_at(frames: list[bytes], *ports: int) -> int:
+    """Count the bytes of the IPv4 packets from or to these ports."""
+    wanted = {port.to_bytes(2) for port in ports}
+    return sum(len(one) for one in frames if one[12:15] == b"\x08\x00\x45" and {one[34:36], one[36:38]} & wanted)
 
 
 def test_only_swarm_update_lets_running_tasks_send_clear_text(lab: Lab) -> None:
@@ -67,6 +102,43 @@ def test_only_a_node_whose_port_is_closed_sends_keepalives(lab: Lab) -> None:
     wait_until(lambda: keepalives() == ["off", "25"], "w1 keeps its firewall open", 60, step=1)
     assert answers(lab)
     firewall(lab, "")
+
+
+def test_the_capture_finds_clear_text(lab: Lab, tmp_path: Path) -> None:
+    send = f"import socket; socket.socket(type=2).sendto({TEXT.encode()!r}, ('{lab.nodes['m1'].address}', 9))"
+    with captured(lab, tmp_path / "capture") as frames:
+        lab.nodes["w1"].exec([sys.executable, "-S", "-c", send])
+    assert any(TEXT.encode() in one for one in frames)
+
+
+@pytest.mark.parametrize("verdict", ["accept", "drop", "reject"])
+def test_volumes_and_images_take_the_tunnel_only_if_their_ports_are_closed_and_are_never_readable(
+    lab: Lab, tmp_path: Path, verdict: str
+) -> None:
+    m1, w1 = lab.nodes.values()
+    content = f"{TEXT} {verdict}\n" * (SIZE // len(TEXT))
+    (context := tmp_path / "image").mkdir()
+    (context / "text").write_text(content)
+    (context / "Dockerfile").write_text("FROM busybox:latest\nCOPY text /text\n")
+    w1.flota("image", "build", "-t", f"{verdict}:1", str(context))
+    m1.flota("volume", "create", verdict)
+    file = f"flota/volumes/{verdict}/_data/text"
+    m1.exec(["cp", str(context / "text"), str(m1.disk / file)])
+    firewall(lab, f'iifname "eth0" tcp dport 7946-7961 {verdict};')
+    with captured(lab, tmp_path / "capture") as frames:
+        m1.flota(
+            *("service", "create", "-q", "--name", verdict, "--constraint", "node.hostname==m1", "--init"),
+            *("--update-monitor", "0s", "--mount", f"source={verdict},target=/data"),
+            *(f"{verdict}:1", "busybox", "sleep", "1000"),
+        )
+        m1.flota("service", "update", "-q", "--constraint-rm", "node.hostname==m1", verdict)
+        m1.flota("volume", "move", verdict, "w1")
+    firewall(lab, "")
+    assert w1.exec(["cat", str(w1.disk / file)]).stdout == content
+    m1.flota("service", "rm", verdict)
+    assert not any(TEXT.encode() in one for one in frames)
+    ways = [bytes_at(frames, 7946) > SIZE, bytes_at(frames, 7954) > SIZE, bytes_at(frames, 51822) > SIZE]
+    assert ways == ([True, True, False] if verdict == "accept" else [False, False, True])
 
 
 def test_a_join_names_the_missing_rule_and_otherwise_warns_of_nothing(lab: Lab) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 from flota.base.background import to_the_end
 from flota.base.files.path_checks import exists
 from flota.rpc.auth.identity import Identity
+from flota.rpc.direct_way import TransferWay, as_advertised
 from flota.rpc.errors import FailedPrecondition, Internal, InvalidArgument
-from flota.specs.networks.node_reach import WayTo, as_advertised
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,
@@ -49,7 +49,7 @@ class TransferCalls:
         copies: Copies,
         images: ImageStore,
         membership: Callable[[], tuple[Identity, str]],
-        way_to: WayTo = as_advertised,
+        way_to: TransferWay = as_advertised,
     ) -> None:
         self._way_to = way_to
         self._copies = copies
@@ -131,8 +131,9 @@ class TransferCalls:
             async with AsyncExitStack() as stack:
                 source = await asyncio.to_thread(self._copies.source, first.name, first.epoch)
                 await self._copies.mark_as_sent(first.name, first.epoch)
-                first.peer.host = self._way_to(first.peer.node_id, first.peer.host)
-                sending = sessions.sending(self._membership()[0], source, first.peer, first.bytes_per_second)
+                identity, peer = self._membership()[0], first.peer
+                peer.host = await self._way_to(identity, peer.node_id, peer.host, peer.port)
+                sending = sessions.sending(identity, source, peer, first.bytes_per_second)
                 sender = await stack.enter_async_context(sending)
                 request: SendVolumeRequest | None = first
                 while request is not None:

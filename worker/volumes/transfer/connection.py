@@ -5,7 +5,6 @@ heartbeats.
 """
 
 import socket
-import ssl
 import time
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -14,7 +13,7 @@ from flota.base.deadlines import NEAR_MS, SLOW_LINE, allowing_for
 from flota.base.traffic import bulk_traffic
 from flota.base.traffic.rate_limit import RateLimit
 from flota.base.traffic.tcp_connections import measure
-from flota.rpc.auth.identity import MANAGER_OU, WORKER_OU, shown_in
+from flota.rpc.auth.node_tls import WrongPeer, secured
 from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import BLOCK
@@ -46,11 +45,10 @@ class Connection:
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE:
             plain.setsockopt(socket.IPPROTO_TCP, option, value)
-        self._socket = _context(identity, accepts).wrap_socket(plain, server_side=accepts)
-        shown = shown_in(self._socket)
-        if shown.name != peer_id or shown.unit not in (MANAGER_OU, WORKER_OU):
-            self._socket.close()
-            raise TransferError(f"the other side is {shown.name or 'unknown'}, not node {peer_id}")
+        try:
+            self._socket = secured(plain, identity, peer_id, accepts=accepts)
+        except WrongPeer as error:
+            raise TransferError(str(error)) from None
         self._reader = self._socket.makefile("rb", 64 << 10)
         self._buffer = bytearray()
 
@@ -113,14 +111,3 @@ class Connection:
             if limit:
                 time.sleep(limit.reserve(len(piece), time.monotonic()))
             self._socket.sendall(piece)
-
-
-def _context(identity: Path, accepts: bool) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The peer is identified by the node ID in its certificate's subject, which both sides check.
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_REQUIRED
-    context.load_verify_locations(identity / "root.pem")
-    context.load_cert_chain(identity / "cert.pem", identity / "key.pem")
-    return context

@@ -446,6 +446,10 @@ def passes(copies, monkeypatch):
     return sent
 
 
+async def way_to(identity, node_id, host, port):
+    return "way"
+
+
 async def stream(requests):
     for request in requests:
         yield request
@@ -454,7 +458,7 @@ async def stream(requests):
 async def test_only_the_last_pass_of_a_move_locks_the_volume_and_counts_as_a_state(copies, passes):
     put(copies, "data")
     await copies.volumes.hold_existing("reader", "data")
-    calls = TransferCalls(copies, None, lambda: (None, ""), lambda node_id, host: "way")
+    calls = TransferCalls(copies, None, lambda: (None, ""), way_to)
     requests = stream(SendVolumeRequest(name="data", serial=serial) for serial in (0, 9))
     assert [progress.users async for progress in calls.SendVolume(requests, None)] == [["reader"]] * 2
     assert passes == [("way", 0, 0, False), ("way", 9, 1, True)]
@@ -477,7 +481,7 @@ async def test_a_sync_cycle_is_recorded_beside_the_data_before_it_is_sent(copies
     fill(copies, {"data": ("", *had)})
     keep_fallback(directory := copies.volumes.directory / "data")
     snapshots = SimpleNamespace(renew=renew, kept=lambda names: nullcontext(SimpleNamespace(paths=[tmp_path])))
-    calls = RoundCalls(copies, snapshots, lambda: None, lambda node_id, host: "way")
+    calls = RoundCalls(copies, snapshots, lambda: None, way_to)
     assert (await cycles(), await cycles(0, 1)) == ([], ["busy", {"full": "no space"}])
     with pytest.raises(FailedPrecondition, match="later epoch"):
         await cycles(1, epoch=1)
