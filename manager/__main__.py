@@ -16,7 +16,7 @@ from google.protobuf import json_format
 from flota.base.background import cancel, essential, lasting, reason
 from flota.base.logging import configure
 from flota.base.processes import child, memory_budgets, priority
-from flota.base.processes.own_memory import disable_core_dumps, shorten_garbage_collection
+from flota.base.processes.own_memory import disable_core_dumps, limit_heap, shorten_garbage_collection
 from flota.base.processes.unused_memory import collect_cycles, give_back_memory
 from flota.manager.clocks.hang_timer import end_process_on_hang
 from flota.manager.process import Manager
@@ -35,6 +35,7 @@ def main() -> int:
     """Wait for the configuration, run a manager until standard input ends; returns the exit status."""
     # The daemon handles a ^C in its terminal, and then stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    limit_heap()
     # Raise the priority, because a leader whose heartbeats are late loses its leadership.
     priority.raise_own(_PRIORITY)
     shorten_garbage_collection()

@@ -16,7 +16,7 @@ from google.protobuf import json_format
 from flota.base.background import cancel, lasting
 from flota.base.logging import configure
 from flota.base.processes import child, memory_budgets
-from flota.base.processes.own_memory import disable_core_dumps
+from flota.base.processes.own_memory import disable_core_dumps, limit_heap
 from flota.base.processes.unused_memory import give_back_memory
 from flota.overlay import OverlayError
 from flota.rpc.errors import FlotaError
@@ -32,6 +32,7 @@ def main() -> int:
     """Run a worker until standard input is closed, and return the exit status."""
     # The daemon handles a ^C in its terminal, and stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    limit_heap()
     # Imported objects live as long as the process: exclude them from garbage collection.
     gc.collect()
     gc.freeze()

@@ -14,6 +14,7 @@ import grpc.aio
 from flota.base.lazy_imports import resolve_lazy_imports
 from flota.base.logging import configure
 from flota.base.processes import child
+from flota.base.processes.own_memory import limit_heap
 from flota.client.errors import ClientError
 from flota.client.session import Session
 from flota.dashboard.listening import serve_users
@@ -62,6 +63,7 @@ def main() -> int:
     given = parser.parse_args()
     # Ignore ^C in the daemon's terminal: the daemon handles it and stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    limit_heap()
     configure("dashboard", os.uname().nodename)
     resolve_lazy_imports()
     return asyncio.run(_serve(given.daemon, given.listen, given.tls, given.identity))

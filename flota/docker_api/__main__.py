@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 
 from flota.base.logging import configure
+from flota.base.processes.own_memory import limit_heap
 from flota.docker_api.process import RemoteAccess, serve
 
 
@@ -31,6 +32,7 @@ def main() -> int:
     given = parser.parse_args()
     # Ignore ^C in the daemon's terminal: the daemon handles it and stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    limit_heap()
     configure("gateway", os.uname().nodename)
     gc.collect()
     gc.freeze()

@@ -14,10 +14,10 @@ _libc = ctypes.CDLL(None)
 _PR_SET_DUMPABLE = 4
 # mallopt(3), malloc.h
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
-# glibc malloc settings. All threads share ARENAS arenas: an arena per thread costs a worker with 100 tasks 5 MiB more.
-# A fixed TRIM_THRESHOLD makes malloc return free memory at the end of the heap even after large blocks were used.
+# glibc malloc settings. All threads share _ARENAS arenas: an arena per thread costs a worker with 100 tasks 5 MiB more.
+# A fixed _TRIM_THRESHOLD makes malloc return free memory at the end of the heap even after large blocks were used.
 # Without it, unpacking an image would cost 5 MiB permanently.
-ARENAS, TRIM_THRESHOLD = 2, 128 << 10
+_ARENAS, _TRIM_THRESHOLD = 2, 128 << 10
 # glibc allocates each larger block with its own mmap, and the kernel must then provide and zero all its pages.
 _MMAP_THRESHOLD = 128 << 10
 # The thresholds that apply inside `reusing_large_blocks`. `_reusing` counts the threads and tasks inside that block.
@@ -32,12 +32,16 @@ def disable_core_dumps() -> None:
 
 
 def limit_heap() -> None:
-    """Apply the malloc settings above to this process."""
+    """Apply the malloc settings above to this process.
+
+    Variables of the environment would also reach the programs that it starts. With a fixed threshold, a helper that
+    copies data gets fresh pages from the kernel for each block.
+    """
     # Only glibc has mallopt.
     with suppress(AttributeError):
         mallopt = ctypes.CDLL(None).mallopt
-        mallopt(_M_ARENA_MAX, ARENAS)
-        mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD)
+        mallopt(_M_ARENA_MAX, _ARENAS)
+        mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD)
 
 
 @contextmanager
@@ -58,7 +62,7 @@ def _count_reusing(change: int) -> None:
     with _reusing_lock, suppress(AttributeError):
         _reusing += change
         _libc.mallopt(_M_MMAP_THRESHOLD, _REUSING_MMAP_THRESHOLD if _reusing else _MMAP_THRESHOLD)
-        _libc.mallopt(_M_TRIM_THRESHOLD, _REUSING_TRIM_THRESHOLD if _reusing else TRIM_THRESHOLD)
+        _libc.mallopt(_M_TRIM_THRESHOLD, _REUSING_TRIM_THRESHOLD if _reusing else _TRIM_THRESHOLD)
 
 
 def shorten_garbage_collection() -> None:

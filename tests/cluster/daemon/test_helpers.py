@@ -38,6 +38,8 @@ def test_helpers_run_within_limits_that_are_restored(make_lab, monkeypatch):
         assert "haproxy\n" in (Path(f"/proc/{pid}/comm").read_text() for pid in reversed(members))
         proxy_groups = m1.exec(["sh", "-c", "cat /proc/$(pgrep -ox haproxy)/cgroup"]).stdout
         assert re.search(r"(^0:|:cpu|:cpu,cpuacct):/flota-helpers", proxy_groups), "it has its own share of the CPUs"
+        variables = m1.exec(["sh", "-c", "cat /proc/[0-9]*/environ"], check=False).stdout
+        assert ("FLOTA_PROCESS=" in variables, "MALLOC_" in variables) == (True, False), "no program inherits malloc's"
 
         (groups / "tunnels").rmdir()
         wait_until(lambda: m1.exec([sys.executable, "-c", LEAK, limit]).stdout.split() == ["1000", "-9"], "a kill")

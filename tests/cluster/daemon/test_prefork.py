@@ -51,6 +51,7 @@ async def main():
     await manager.end()
     second = await start("manager")
     assert second.pid not in first.values()
+    assert b"MALLOC_" not in open(f"/proc/{second.pid}/environ", "rb").read(), "its helpers would inherit that"
     os.kill(second.pid, signal.SIGKILL)
     print(await second.ended())
     await second.end()
