@@ -105,7 +105,7 @@ class Suspicion:
         """Return the suspected tasks.
 
         While the managers are reachable, a task is exempt if it has never answered and `may_be_filtered`. Any other
-        task that is silent from its start is behind a dead path.
+        task that has never answered is behind a dead path.
         """
         return {
             place

@@ -26,8 +26,8 @@ def test_new_tasks_behind_a_dead_path_get_no_requests_and_the_update_names_the_p
         spread = ("-q", "--mode", "global", "--hostname", "{{.Node.Hostname}}", "--update-monitor", "1s")
         m1.flota("service", "create", *spread, "--name", "web", "-p", "8080:80", *web.PROGRAM)
         # Only the replica on w1 ignores pings.
-        silent = f"[ $HOSTNAME = m1 ] || echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all || exit; {web.SERVER}"
-        own = ("--name", "silent", "-p", "8081:80", "--privileged", "busybox:latest", "sh", "-c", silent)
+        filtering = f"[ $HOSTNAME = m1 ] || echo 1 > /proc/sys/net/ipv4/icmp_echo_ignore_all || exit; {web.SERVER}"
+        own = ("--name", "filtering", "-p", "8081:80", "--privileged", "busybox:latest", "sh", "-c", filtering)
         m1.flota("service", "create", *spread, *own)
         assert "is lost" not in update(1)
         wait_until(lambda: answering(8080) == answering(8081) == {"m1", "w1"}, "all replicas answer")

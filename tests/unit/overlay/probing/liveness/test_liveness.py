@@ -70,7 +70,7 @@ def test_a_dead_node_and_its_recovery_are_detected_quickly_among_thousands_of_ta
     assert rounds(suspicion, peers, 2) == (set(), 0)
 
 
-def test_a_task_that_is_silent_from_its_start_is_suspected():
+def test_a_task_that_has_never_answered_is_suspected():
     peers = {"net": {"a": peer("a", "n1"), "b": peer("b", "n2")}}
     assert rounds(Suspicion(), peers, MISSES, dead={"n1"}, alone=False) == ({"n1"}, 1)
 
