@@ -5,11 +5,18 @@ from a remote machine with the same subnet. WireGuard roams to the source of a p
 only while the peer is unreachable. Until a peer is reachable, its traffic goes through the relay.
 
 Two neighbours (WanNode.neighbour) have one way only, so there is nothing to find out. Their tunnel is silent while it
-is unused, and the idle work of a node does not grow with the swarm.
+is unused, and the idle work of a node does not grow with the swarm. Two faults of such a tunnel last although the
+network works, so they are repaired:
+
+* WireGuard silently refuses an initiation whose timestamp is not later than the peer's last one (its paper, section
+  5.1). After a neighbour's clock was set back, only removing the peer makes this end forget that timestamp. An
+  initiation may be a replay, so a neighbour that WireGuard still hears is never removed, and any other only rarely.
+* Both ends may have roamed to ports that no longer lead anywhere. An endpoint that does not answer is replaced by the
+  one that the managers know. The session is kept.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 
@@ -42,12 +49,17 @@ _SETTLING_PAUSE, _HANDSHAKE_PAUSE = 0.25, 0.5
 # Seconds that WireGuard waits between two handshake initiations (its paper, section 6.1).
 _REKEY_TIMEOUT = 5.0
 # A step reads every peer, so the seconds between idle steps grow with the number of neighbours, within these limits.
-_PAUSE_PER_NEIGHBOUR, _MIN_PAUSE, _MAX_PAUSE = 0.1, 1.5, 10.0
+_PAUSE_PER_NEIGHBOUR, _MIN_PAUSE, _MAX_PAUSE = 0.1, 3.0, 10.0
 # The number of neighbours at which a node knocks (knocks.py). One of them may be down.
 _KNOCKED = 2
 # Received byte counts that indicate only one to three handshake initiations (WireGuard's paper, section 5.4.2). Short
 # data messages cannot match, because their sizes are multiples of 16.
 _ONLY_ATTEMPTS = (148, 296, 444)
+# The bytes of the keepalives between two steps. WireGuard answers everything but keepalives.
+_ONLY_KEEPALIVES = 2 * 32
+# An initiation counts as refused if WireGuard has counted no byte of that neighbour _REFUSED_AFTER seconds later. A
+# neighbour is removed for that reason at most every _REMOVE_EVERY seconds.
+_REFUSED_AFTER, _REMOVE_EVERY = 1.0, 30.0
 
 
 @dataclass(frozen=True)
@@ -81,6 +93,12 @@ class _Link:
     sent: int = 0
     # Since when this node has tried to begin a session without hearing anything.
     unanswered_since: float = math.inf
+    # Since when a neighbour has not answered at an endpoint other than the managers'.
+    astray_since: float = math.inf
+    # When an initiation of a neighbour arrived after which WireGuard has counted no byte.
+    called: float = math.inf
+    # When the neighbour was last removed because of such an initiation.
+    removed: float = -math.inf
     last_sent: float = -math.inf
     last_received: float = -math.inf
     endpoints: tuple[str, ...] = ()
@@ -93,6 +111,16 @@ class _Link:
 
     def is_unreachable(self, now: float) -> bool:
         return now - max(self.began, self.last_received) > UNREACHABLE_TIMEOUT
+
+    def note_unanswered(self, neighbour: WanNode, seen: Seen, now: float, callers: Collection[str]) -> None:
+        """Note what has happened in a step in which WireGuard counted no byte of a neighbour."""
+        if seen.endpoint == _endpoint(neighbour.vtep, neighbour):
+            self.astray_since = math.inf
+        elif seen.sent - self.sent > _ONLY_KEEPALIVES:
+            self.astray_since = min(self.astray_since, now)
+        has_called = neighbour.vtep in callers or seen.endpoint.rpartition(":")[0].strip("[]") in callers
+        if has_called and now - self.removed >= _REMOVE_EVERY:
+            self.called = min(self.called, now)
 
 
 def far_nodes(own: WanNode | None, nodes: Mapping[str, WanNode]) -> dict[str, WanNode]:
@@ -158,8 +186,12 @@ class Links:
             self.peers.pop(node_id, None)
         self._neighbours = {one.id: one for one in self.peers.values() if one.neighbour and own and own.neighbour}
 
-    def observe(self, seen: Mapping[bytes, Seen], now: float) -> None:
-        """Update the links from WireGuard's peer state, which is keyed by public key."""
+    def observe(self, seen: Mapping[bytes, Seen], now: float, callers: Collection[str] = ()) -> None:
+        """Update the links from WireGuard's peer state, which is keyed by public key.
+
+        `callers` are the sources of the initiations that WireGuard had not yet handled at the previous call.
+        """
+        neighbours = {one.key.public_key: one for one in self._neighbours.values()}
         self._links = {key: link for key, link in self._links.items() if key in seen}
         for key, one in seen.items():
             link = self._links.setdefault(key, _Link(now, sent=one.sent))
@@ -177,6 +209,10 @@ class Links:
                 link.unanswered_since = now if now - link.last_sent < _REKEY_TIMEOUT else math.inf
             elif one.sent > link.sent and grown > 0:
                 link.unanswered_since = now
+            if grown > 0 or key not in neighbours:
+                link.astray_since = link.called = math.inf
+            else:
+                link.note_unanswered(neighbours[key], one, now, callers)
             link.received, link.sent = one.received, one.sent
 
     def settings(self, seen: Mapping[bytes, Seen], now: float) -> tuple[list[Setting], list[bytes]]:
@@ -211,19 +247,24 @@ class Links:
         endpoint, allowed = _endpoint(peer.vtep, peer), self._allowed(peer, now)
         keepalive = 0 if self.is_port_open else KEEPALIVE
         round_trip = (self.own.round_trip_ms + peer.round_trip_ms) / 1000
-        anew = now - link.unanswered_since >= _HANDSHAKE_PAUSE + 2 * round_trip
-        # The peer may still send with a session that this node has lost.
-        if observed is None or (anew and observed.handshake_age < math.inf):
+        is_refused = now - link.called >= _REFUSED_AFTER
+        anew = is_refused or now - link.unanswered_since >= _HANDSHAKE_PAUSE + 2 * round_trip
+        # The peer may still send with a session that this node has lost, or wait five seconds for its next attempt.
+        if observed is None or is_refused or (anew and observed.handshake_age < math.inf):
             self._greeted.append(peer.id)
+        if is_refused:
+            link.removed = now
+        if now - link.astray_since >= UNREACHABLE_TIMEOUT:
+            link.endpoints = ()
         if anew:
             link.received, link.sent, link.unanswered_since, link.tried = 0, 0, math.inf, now
-            link.last_sent = -math.inf
+            link.last_sent, link.called = -math.inf, math.inf
         elif observed is not None and observed.allowed == allowed:
             if (observed.keepalive, link.endpoints) == (keepalive, (endpoint,)):
                 return []
             # WireGuard loses packets while it replaces the addresses.
             allowed = frozenset()
-        link.endpoints = (endpoint,)
+        link.endpoints, link.astray_since = (endpoint,), math.inf
         return [Setting(peer.key.public_key, allowed, endpoint, anew, keepalive)]
 
     @property
@@ -244,12 +285,14 @@ class Links:
         """Return the seconds until the next step."""
         if self.is_settling(now):
             return _SETTLING_PAUSE
-        links = filter(None, (self._links.get(one.key.public_key) for one in self._neighbours.values()))
-        if any(link.unanswered_since < math.inf or now - link.tried < PROBE_EVERY for link in links):
+        links = [link for one in self._neighbours.values() if (link := self._links.get(one.key.public_key))]
+        if any(min(link.unanswered_since, link.called) < math.inf or now - link.tried < PROBE_EVERY for link in links):
             return _HANDSHAKE_PAUSE
         if len(self._neighbours) < len(self.peers):
             return PROBE_EVERY
-        return min(max(_PAUSE_PER_NEIGHBOUR * len(self.peers), _MIN_PAUSE), _MAX_PAUSE)
+        idle = min(max(_PAUSE_PER_NEIGHBOUR * len(self.peers), _MIN_PAUSE), _MAX_PAUSE)
+        due = min((link.astray_since + UNREACHABLE_TIMEOUT for link in links), default=math.inf)
+        return min(idle, max(due - now, _HANDSHAKE_PAUSE))
 
     def ways(self, now: float) -> dict[str, str]:
         """Map each node that is reached through a tunnel to its tunnel address."""

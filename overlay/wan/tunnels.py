@@ -5,19 +5,20 @@ A node without peers needs no device, process or timer.
 
 import asyncio
 import math
+import socket
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from flota.overlay.addresses import version_of
 from flota.overlay.desired.assignments import Model
 from flota.overlay.desired.underlay import Underlay
-from flota.overlay.errors import KernelRefused, OverlayError
+from flota.overlay.errors import OverlayError
 from flota.overlay.kernel.own_addresses import ELSEWHERE, source_toward
 from flota.overlay.kernel.refused_changes import applying
 from flota.overlay.kernel.threads import KernelThread
-from flota.overlay.wan import knocks
+from flota.overlay.wan import handshakes, knocks
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import Links, wan_mtu
 from flota.rpc.auth.identity import Identity
@@ -25,6 +26,10 @@ from flota.rpc.direct_way import answers_directly
 from flota.specs.networks.node_addresses import node_address
 from flota.specs.networks.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import NodeReach
+
+# Seconds between an initiation and the step that it causes. Most handshakes end within them, and they limit the steps
+# during a flood of initiations.
+_HANDSHAKE_DELAY = 0.25
 
 
 class Wan:
@@ -53,6 +58,8 @@ class Wan:
         self._device: WanDevice | None = None
         self._unreached: list[str] = []
         self._knocked_at = -math.inf
+        # The socket of handshakes.py, while the node has neighbours.
+        self._listener: socket.socket | None = None
         # The last routing result: (node address, local address, `leads_to_managers`).
         self._routed = ("", "", False)
         self._wake = asyncio.Event()
@@ -64,7 +71,7 @@ class Wan:
         """Load or generate the node's key, and check which tunnels of a previous worker are alive."""
         if implementation:
             self._device = await self._kernel.call(WanDevice, run_directory, implementation)
-            with suppress(OverlayError):
+            with suppress(OverlayError, OSError):
                 self._links.observe(await self._kernel.call(self._device.peers), time.monotonic())
 
     def reach(self, managers: Iterable[str]) -> NodeReach:
@@ -119,29 +126,42 @@ class Wan:
 
     async def run(self) -> None:
         """Runs until cancelled."""
-        while True:
-            self._wake.clear()
-            with applying("the tunnels between nodes"):
-                await self._step()
-            await self._pause(self._links.pause(time.monotonic()))
+        try:
+            while True:
+                self._wake.clear()
+                with applying("the tunnels between nodes") as attempt:
+                    await self._step()
+                if not self._links.has_neighbours:
+                    self._stop_listening()
+                # After a failed step, the listener may still be readable.
+                await self._pause(self._links.pause(time.monotonic()), None if attempt.failed else self._listener)
+        finally:
+            self._stop_listening()
 
-    async def _pause(self, seconds: float) -> None:
-        """Wait for the next step. A handshake ends the wait, because it may be lost, and only a step repeats it."""
-        end = time.monotonic() + seconds
-        while not self._wake.is_set():
-            left, is_asking = end - time.monotonic(), self._is_up and self._links.has_neighbours
-            with suppress(TimeoutError):
-                limit = min(left, knocks.ASK_EVERY) if is_asking else left
-                async with asyncio.timeout(limit if self._links.peers else None):
-                    await self._wake.wait()
-                    return
-            if limit == left:
-                return
-            with suppress(KernelRefused):
-                # The lock keeps this call from creating the rules again while a step removes them.
-                async with self._lock:
-                    if self._is_up and await self._kernel.call(knocks.has_begun_handshake):
-                        return
+    async def _pause(self, seconds: float, listener: socket.socket | None) -> None:
+        """Wait for the next step. An initiation ends the wait: it may be lost or refused, which only a step repairs."""
+        loop = asyncio.get_running_loop()
+        with suppress(TimeoutError), ExitStack() as stack:
+            async with asyncio.timeout(seconds if self._links.peers else None):
+                if listener is not None:
+
+                    def wake_soon() -> None:
+                        loop.remove_reader(listener)
+                        stack.callback(loop.call_later(_HANDSHAKE_DELAY, self._wake.set).cancel)
+
+                    loop.add_reader(listener, wake_soon)
+                    stack.callback(loop.remove_reader, listener)
+                await self._wake.wait()
+
+    def _listen(self) -> None:
+        """Blocking. Keeps the socket itself, so that a cancelled caller cannot lose it."""
+        self._listener = self._listener or handshakes.listen()
+        handshakes.require_rules()
+
+    def _stop_listening(self) -> None:
+        if self._listener is not None:
+            self._listener.close()
+        self._listener, self._knocked_at = None, -math.inf
 
     async def _step(self) -> None:
         # Until a manager has sent assignments, the tunnels from before a restart stay.
@@ -166,11 +186,16 @@ class Wan:
             self._device_changed()
         if time.monotonic() - self._knocked_at >= knocks.KNOCK_EVERY and (addresses := self._links.knocked()):
             self._knocked_at = time.monotonic()
+            # The tunnels also work without it.
+            with applying("its watch of the tunnels' handshakes"):
+                await self._kernel.call(self._listen)
             self._links.is_port_open = await self._kernel.call(knocks.was_knocked_at)
             await self._kernel.call(knocks.knock, addresses)
         seen = await self._kernel.call(device.peers)
+        # After the peers, so that the bytes of an accepted initiation never appear in an earlier step than its caller.
+        callers = handshakes.callers(self._listener, device.key.public_key) if self._listener else ()
         now = time.monotonic()
-        self._links.observe(seen, now)
+        self._links.observe(seen, now, callers)
         settings, gone = self._links.settings(seen, now)
         if settings or gone:
             await self._kernel.call(device.change, settings, gone)

@@ -34,7 +34,7 @@ class Programs:
 
     def start(self, name: str) -> None:
         """Start wireguard-go for a device. The process outlives the worker. Raises KernelRefused."""
-        file, log_file = _SOCKETS / f"{name}.sock", self._directory / f"{name}.log"
+        file, log_file = _control_socket(name), self._directory / f"{name}.log"
         # Pass it a listening control socket, as its own daemon mode does, so that requests queue until it is ready.
         with _listening(file) as listener, open(log_file, "wb") as out:
             self._processes[name] = subprocess.Popen(
@@ -42,7 +42,7 @@ class Programs:
                 start_new_session=True, pass_fds=[listener.fileno()],
                 env={**os.environ, "LOG_LEVEL": "error", "WG_UAPI_FD": str(listener.fileno())},
             )  # fmt: skip
-        if not _answers(file):
+        if not _answers(name):
             self.end(name)
             words = log_file.read_text(errors="replace").strip().splitlines()
             raise KernelRefused(f"{PROGRAM} {name}", 0, words[-1] if words else "it does not answer")
@@ -50,7 +50,7 @@ class Programs:
     def end(self, name: str) -> None:
         """Stop a device's wireguard-go, even a previous worker's: wireguard-go exits when its socket is removed."""
         with suppress(OSError):
-            (_SOCKETS / f"{name}.sock").unlink()
+            _control_socket(name).unlink()
         if (process := self._processes.pop(name, None)) is not None:
             process.terminate()
             process.wait()
@@ -99,16 +99,31 @@ def _listening(file: Path) -> Iterator[socket.socket]:
         yield listener
 
 
-def _answers(file: Path) -> bool:
-    """Whether wireguard-go answers on its control socket. Waits until it answers or exits."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as trial:
-        trial.settimeout(_LIMIT)
-        try:
-            trial.connect(os.fspath(file))
-            trial.sendall(b"get=1\n\n")
-            return bool(trial.recv(4096))
-        except OSError:
-            return False
+def ask_program(name: str) -> str:
+    """Return the state of a device of wireguard-go. Waits until the program answers or exits.
+
+    Raises FileNotFoundError if wireguard-go has no such device, and otherwise KernelRefused or OSError.
+    """
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as control:
+        control.settimeout(_LIMIT)
+        control.connect(os.fspath(_control_socket(name)))
+        control.sendall(b"get=1\n\n")
+        control.shutdown(socket.SHUT_WR)
+        answer = b"".join(iter(lambda: control.recv(65536), b"")).decode()
+    if not answer.endswith("errno=0\n\n"):
+        raise KernelRefused(f"{PROGRAM} {name}", 0, "it does not answer")
+    return answer
+
+
+def _answers(name: str) -> bool:
+    try:
+        return bool(ask_program(name))
+    except KernelRefused, OSError:
+        return False
+
+
+def _control_socket(name: str) -> Path:
+    return _SOCKETS / f"{name}.sock"
 
 
 def write_secret(file: Path, text: str) -> None:

@@ -149,7 +149,7 @@ def neighbours(count, **fields):
 
 def test_idle_neighbours_cost_no_packets_and_no_more_work_in_a_larger_swarm():
     rates = []
-    for count in (25, 100):
+    for count in (50, 100):
         links, seen = neighbours(count)
         assert {one.keepalive for one in seen.values()} == {0}
         assert attempts(links, seen, range(1, 400, 10)) == []
@@ -181,7 +181,7 @@ def test_an_unanswered_handshake_with_a_neighbour_begins_anew(age, round_trip_ms
             seen[b"n1"] = Seen(setting.allowed, keepalive=0)
             times.append(now)
         probes += links.probed()
-    assert (times, probes, links.pause(110)) == (renewed, probed, 1.5)
+    assert (times, probes, links.pause(110)) == (renewed, probed, 3)
 
 
 @pytest.mark.parametrize(("sent", "renewed"), [(148, [True]), (0, [])], ids=["a renewal has failed", "idle"])
@@ -191,6 +191,76 @@ def test_a_session_that_expires_between_two_attempts_begins_anew(sent, renewed):
         seen[b"n1"] = replace(seen[b"n1"], handshake_age=age, sent=sent)
         links.observe(seen, now)
     assert [one.anew for one in links.settings(seen, now)[0]] == renewed
+
+
+def neighbours_changes(seconds, *, callers=(), received=0, sent=0, **state):
+    """Return (time, endpoint, whether the peer is added anew, whether it is greeted) for each change of a neighbour.
+
+    `callers` send an initiation before each step. `received` and `sent` are the bytes of each step.
+    """
+    links, seen = neighbours(2)
+    seen[b"n1"] = replace(seen[b"n1"], **{"handshake_age": 0, **state})
+    changes, now = [], 100
+    while now < 100 + seconds:
+        one = seen[b"n1"] = replace(seen[b"n1"], received=seen[b"n1"].received + received, sent=seen[b"n1"].sent + sent)
+        links.observe(seen, now, callers)
+        for setting in links.settings(seen, now)[0]:
+            changes.append((now - 100, setting.endpoint, setting.anew, links.probed() == ["n1"]))
+            one = Seen(one.allowed, keepalive=0) if setting.anew else one
+            seen[b"n1"] = replace(one, endpoint=setting.endpoint)
+        now += links.pause(now)
+    return changes
+
+
+@pytest.mark.parametrize("age", [math.inf, 200, 10], ids=["no session", "an expired one", "one that it has lost"])
+def test_a_neighbour_whose_initiations_are_refused_is_added_anew_but_rarely(age):
+    changes = neighbours_changes(60, callers={"10.0.0.1"}, handshake_age=age)
+    assert changes == [(1, "10.0.0.1:1", True, True), (34, "10.0.0.1:1", True, True)]
+
+
+def test_a_refused_initiation_may_come_from_the_address_that_wireguard_has_learned():
+    assert neighbours_changes(9, callers={"fd00::7"}, endpoint="[fd00::7]:5") == [(1, "10.0.0.1:1", True, True)]
+
+
+@pytest.mark.parametrize(
+    ("caller", "received"), [("10.0.0.1", 148), ("10.0.0.1", 32), ("10.0.0.9", 0)], ids=["accepted", "heard", "foreign"]
+)
+def test_other_initiations_remove_no_neighbour(caller, received):
+    assert neighbours_changes(60, callers={caller}, received=received) == []
+
+
+def test_an_initiation_that_wireguard_accepts_late_removes_no_neighbour():
+    links, seen = neighbours(2)
+    links.observe(seen, 100, {"10.0.0.1"})
+    seen[b"n1"] = replace(seen[b"n1"], received=148)
+    assert attempts(links, seen, [100.5, 101, 104]) == []
+
+
+def test_an_initiation_never_removes_a_node_of_another_site():
+    links, seen = links_of(OWN, node("b")), {b"b": replace(HEARD, endpoint=PUBLIC)}
+    for now in range(100, 110):
+        links.observe(seen, now, {"203.0.113.2", "192.0.2.1"})
+        assert not any(one.anew for one in links.settings(seen, now)[0])
+
+
+def test_a_learned_endpoint_that_does_not_answer_is_replaced_and_the_session_stays():
+    assert neighbours_changes(60, sent=128, endpoint="10.0.0.1:5") == [(16, "10.0.0.1:1", False, False)]
+
+
+@pytest.mark.parametrize(
+    "state",
+    [{"sent": 128, "received": 32}, {}, {"sent": 32}, {"sent": 128, "endpoint": "10.0.0.1:1"}],
+    ids=["a working path through NAT", "an idle pair", "keepalives", "a partition"],
+)
+def test_any_other_endpoint_stays(state):
+    assert neighbours_changes(170, **{"endpoint": "10.0.0.1:5", **state}) == []
+
+
+def test_an_answer_after_fifteen_seconds_keeps_the_learned_endpoint():
+    links, seen = neighbours(2)
+    for now in range(100, 200):
+        seen[b"n1"] = replace(seen[b"n1"], handshake_age=0, endpoint="10.0.0.1:5", sent=128 * now, received=now // 16)
+        assert attempts(links, seen, [now]) == []
 
 
 def test_a_neighbour_is_never_relayed_and_other_sites_are_still_probed():

@@ -2,10 +2,12 @@
 
 import asyncio
 import socket
+import subprocess
 from unittest.mock import Mock
 
 import pytest
 
+from flota.overlay.wan import handshakes
 from flota.overlay.wan.device import WanDevice
 from flota.overlay.wan.links import Links, Setting
 from flota.overlay.wireguard.programs import PROGRAM
@@ -17,6 +19,7 @@ from tests.unit.overlay.testbed import (
     OUTSIDE,
     changed,
     in_testbed,
+    is_readable,
     task,
     until,
 )
@@ -71,11 +74,11 @@ async def test_a_handshake_with_a_neighbour_ends_the_pause_of_an_idle_node(testb
     monkeypatch.setattr(Links, "pause", lambda self, now: 3600)
     node = await testbed.node()
     own = described(node, neighbour=True, required=True)
-    silent = dict.fromkeys(("vtep", "open_address", "local_address"), OUTSIDE)
+    addresses = dict.fromkeys(("vtep", "open_address", "local_address"), OUTSIDE)
     with monkeypatch.context() as patched:
         patched.setattr(Links, "probed", lambda self: [])
         patched.setattr("flota.overlay.wan.links.KEEPALIVE", 0)
-        await testbed.assign(own, changed(own, id="n8", key=changed(own.key, public_key=bytes([8]) * 32), **silent))
+        await testbed.assign(own, changed(own, id="n8", key=changed(own.key, public_key=bytes([8]) * 32), **addresses))
         await until(lambda: node.overlay.wan.way_to("n8", ""), step=0.25)
         await asyncio.sleep(1)
         changes, change = [], WanDevice.change
@@ -85,6 +88,54 @@ async def test_a_handshake_with_a_neighbour_ends_the_pause_of_an_idle_node(testb
         with node.entered(), socket.socket(type=socket.SOCK_DGRAM) as way:
             way.sendto(b"", (probe_address_of("n8"), 9))
         await until(lambda: any(one.anew for one in changes), step=0.25)
+
+
+@in_testbed
+async def test_an_idle_node_starts_no_program_and_rarely_reads_its_device(testbed, monkeypatch):
+    monkeypatch.setattr("flota.overlay.wan.links.KEEPALIVE", 0)
+    monkeypatch.setattr(Links, "probed", lambda self: [])
+    node = await testbed.node()
+    own = described(node, neighbour=True, required=True)
+    await testbed.assign(own, changed(own, id="n8", key=changed(own.key, public_key=bytes([8]) * 32), vtep=OUTSIDE))
+    await asyncio.sleep(10)
+    started, reads, peers = Mock(wraps=subprocess.Popen), [], WanDevice.peers
+    monkeypatch.setattr(subprocess, "Popen", started)
+    monkeypatch.setattr(WanDevice, "peers", lambda device: reads.append(peers(device)) or reads[-1])
+    await asyncio.sleep(60)
+    assert (started.call_args_list, len(reads), len(reads[0])) == ([], pytest.approx(20, abs=1), 1)
+
+
+@pytest.mark.parametrize("version", [4, 6])
+@in_testbed
+async def test_only_an_initiation_for_the_nodes_own_key_names_a_caller(testbed, version):
+    node, other = await testbed.machine(), await testbed.machine()
+    host, source = ("192.0.2.1", "192.0.2.2") if version == 4 else ("[2001:db8::1]", "2001:db8::2")
+    key = WanDevice(node.directory, PROGRAM).key.public_key
+    with handshakes.listen() as listener:
+        handshakes.require_rules()
+        node.nft("flush ruleset")
+        handshakes.require_rules()
+        for addressee, callers in ((bytes([8]) * 32, set()), (key, {source})):
+            with other.entered():
+                device = WanDevice(other.directory, PROGRAM)
+                try:
+                    device.require("n2", 4, 1420, [])
+                    # A keepalive begins a handshake.
+                    device.change([Setting(addressee, frozenset(), f"{host}:51822")], [])
+                    assert is_readable(listener, 10)
+                finally:
+                    device.remove()
+            assert (handshakes.callers(listener, key), is_readable(listener)) == (callers, False)
+
+
+@in_testbed
+async def test_tunnels_work_while_another_program_has_the_log_group(testbed):
+    node = await testbed.node()
+    own = described(node, neighbour=True, required=True)
+    with handshakes.listen():
+        await testbed.assign(own, changed(own, id="n8", key=changed(own.key, public_key=bytes([8]) * 32), vtep=OUTSIDE))
+        await until(lambda: WanDevice(node.directory, PROGRAM).peers(), step=0.25)
+    testbed.failures.remove("its watch of the tunnels' handshakes")
 
 
 @in_testbed
@@ -166,4 +217,4 @@ async def test_a_device_is_set_up_again_only_for_a_new_key_and_follows_its_peers
     device.change(
         [Setting(key=key, allowed=frozenset(), endpoint="", anew=key == keys[1]) for key in keys[1:]], keys[:1]
     )
-    assert {key: seen.endpoint for key, seen in device.peers().items()} == {keys[1]: "(none)", keys[2]: f"{OUTSIDE}:9"}
+    assert {key: seen.endpoint for key, seen in device.peers().items()} == {keys[1]: "", keys[2]: f"{OUTSIDE}:9"}

@@ -1,13 +1,10 @@
 """Tunnels between nodes: the leader's assignments, and the WireGuard settings that a node derives from them."""
 
-import math
-
 import pytest
 
 from flota.admin.doctor.node_tunnels import node_tunnels
 from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.dispatcher.sanitizing import described
-from flota.overlay.wan.device import peers_in
 from flota.overlay.wan.links import UNREACHABLE_TIMEOUT, Links, Seen, wan_mtu
 from flota.specs.networks.node_reach import TUNNEL_RANGES, is_hidden, is_inside, open_address_of, tunnel_address_of
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
@@ -267,11 +264,6 @@ def test_an_invalid_reach_report_is_sanitized():
     told = NodeReach(key=TunnelKey(public_key=b"short"), local_address="$(x)", mtu=1, unreached=["a"] * 999)
     kept = described(NodeDescription(reach=told)).reach
     assert (kept.HasField("key"), kept.local_address, kept.mtu, len(kept.unreached)) == (False, "", 1000, 20)
-
-
-def test_the_wg_dump_is_parsed():
-    dump = "cHJpdmF0ZQ==\tcHVibGlj\t51822\toff\nYQ==\t(none)\t(none)\t244.0.0.1/32,240.0.0.0/6\t0\t148\t0\t25\n"
-    assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148, "(none)", 0, 25)}
 
 
 def test_doctor_reports_an_unreachable_tunnel_and_a_node_without_wireguard():
