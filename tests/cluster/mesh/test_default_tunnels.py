@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, machine
+from flota.lab.lab import LabNode
 from tests.cluster.labs import lab_up
 from tests.cluster.mesh.sites import SERVER, WATCH, on_the_wire
 from tests.cluster.swarm import LabSwarm
 from tests.cluster.waiting import wait_until
+from tests.cluster.wireguard_clock import set_wireguard_clock
 
 pytestmark = [pytest.mark.xdist_group("default_tunnels"), pytest.mark.timeout(300)]
 
@@ -54,6 +56,17 @@ def firewall(lab: Lab, rules: str) -> None:
     lab.nodes["w1"].exec(["nft", f"table inet own {{}}; delete table inet own; table inet own {{ {chain}; }}"])
 
 
+def keepalives(lab: Lab) -> list[str]:
+    shown = (node.exec(["sh", "-c", "wg show all persistent-keepalive"]).stdout for node in lab.nodes.values())
+    return [word for text in shown for word in re.findall(r"^fl-wg_\S+\t\S+\t(\w+)$", text, re.MULTILINE)]
+
+
+def set_peer(node: LabNode, *settings: str) -> None:
+    """Change the node's only peer with wg."""
+    device, key = node.exec(["wg", "show", "all", "peers"]).stdout.split()
+    node.exec(["wg", "set", device, "peer", key, *settings])
+
+
 @contextmanager
 def captured(lab: Lab, file: Path) -> Iterator[list[bytes]]:
     """Capture the Ethernet frames of w1 during the block. The list is filled afterwards."""
@@ -90,16 +103,50 @@ def test_only_swarm_update_lets_running_tasks_send_clear_text(lab: Lab) -> None:
     assert m1.flota("service", "ps", "-q", "web") == tasks
 
 
-def test_only_a_node_whose_port_is_closed_sends_keepalives(lab: Lab) -> None:
-    def keepalives() -> list[str]:
-        shown = (node.exec(["sh", "-c", "wg show all persistent-keepalive"]).stdout for node in lab.nodes.values())
-        return [word for text in shown for word in re.findall(r"^fl-wg_\S+\t\S+\t(\w+)$", text, re.MULTILINE)]
+def test_a_node_whose_clock_was_set_back_opens_its_tunnel(lab: Lab) -> None:
+    w1 = lab.nodes["w1"]
+    wait_until(lambda: answers(lab), "the task answers")
+    [m1_in_tunnel, _] = re.findall(r"(\S+)/32", w1.exec(["wg", "show", "all", "allowed-ips"]).stdout)
 
-    wait_until(lambda: keepalives() == ["off", "off"], "both tunnels are silent", 60, step=1)
+    def has_session() -> bool:
+        w1.exec(["busybox", "ping", "-c1", "-W1", m1_in_tunnel], check=False)
+        return w1.exec(["wg", "show", "all", "latest-handshakes"]).stdout.split()[2:] not in ([], ["0"])
+
+    # Drop the initiations of m1, which would hide that it refuses those of w1.
+    firewall(lab, "udp dport 51822 udp length 156 drop;")
+    try:
+        for seconds_ahead in (3600, 0):
+            set_wireguard_clock(w1, seconds_ahead)
+            set_peer(w1, "remove")
+            wait_until(has_session, f"w1 opens its tunnel with a clock that is {seconds_ahead} s ahead")
+    finally:
+        set_wireguard_clock(w1, 0)
+        firewall(lab, "")
+    wait_until(lambda: answers(lab), "the task answers again")
+
+
+def test_neighbours_that_have_learned_wrong_ports_return_to_the_right_ones(lab: Lab) -> None:
+    m1, w1 = lab.nodes.values()
+    # A change of the keepalives would also set the endpoints.
+    wait_until(lambda: keepalives(lab) == ["off", "off"] and answers(lab), "both tunnels are silent", 60, step=1)
+    # Without these rules, a packet would correct the first endpoint before the second is wrong.
+    cut = "chain input { type filter hook input priority 0; udp dport 51822 drop; }"
+    for node in (m1, w1):
+        node.exec(["nft", f"table inet cut {{ {cut}; }}"])
+    set_peer(m1, "endpoint", f"{w1.address}:21771")
+    set_peer(w1, "endpoint", f"{m1.address}:21771")
+    for node in (m1, w1):
+        node.exec(["nft", "delete table inet cut"])
+    assert not answers(lab)
+    wait_until(lambda: answers(lab), "the task answers long before the session expires", 45)
+
+
+def test_only_a_node_whose_port_is_closed_sends_keepalives(lab: Lab) -> None:
+    wait_until(lambda: keepalives(lab) == ["off", "off"], "both tunnels are silent", 60, step=1)
     firewall(lab, 'ct state established accept; iifname "eth0" udp dport 51822 drop;')
     # Forget the knocks at once, as the kernel would after half a minute.
     lab.nodes["w1"].exec(["nft", "flush set inet flota-knocks heard"])
-    wait_until(lambda: keepalives() == ["off", "25"], "w1 keeps its firewall open", 60, step=1)
+    wait_until(lambda: keepalives(lab) == ["off", "25"], "w1 keeps its firewall open", 60, step=1)
     assert answers(lab)
     firewall(lab, "")
 
