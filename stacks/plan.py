@@ -194,9 +194,12 @@ def plan(
     undoes_additions: bool = False,
     resolve_image: str = "always",
     same_secret: Callable[[Secret, SecretSpec], bool] = lambda secret, spec: True,
+    had_content: Callable[[str, SecretSpec], bool] = lambda removed, spec: False,
     since: Baseline | None = None,
 ) -> DeployPlan:
     """Plan the deploy of `stack`. `same_secret` compares a secret's content with that of a spec.
+
+    `had_content` does the same for the name of a removed version.
 
     Pruning removes the objects that, according to labels and `revisions`, a deploy has created. With `undoes_additions`
     it also removes manually added services, and with `keep_objects` it removes only services. With `since`, only the
@@ -207,7 +210,7 @@ def plan(
     revisions = list(revisions)
     last_deploys = LastDeploys(revisions)
     files = _FilePlanner(stack, stack_state, since, last_deploys)
-    steps += files.declared_steps(same_secret)
+    steps += files.declared_steps(same_secret, had_content)
     steps += files.restoring_steps()
     leftovers = _leftovers(stack, stack_state)
     own = deployed(stack_state, leftovers, revisions)
@@ -249,16 +252,21 @@ class _FilePlanner:
         """Return the entries for StackRevision.versions."""
         return tuple(sorted({entry(kind, name) for kind in KINDS for name in self.versions[kind].values()}))
 
-    def declared_steps(self, same_secret: Callable[[Secret, SecretSpec], bool]) -> Iterator[Step]:
+    def declared_steps(
+        self, same_secret: Callable[[Secret, SecretSpec], bool], had_content: Callable[[str, SecretSpec], bool]
+    ) -> Iterator[Step]:
         """Yield a step for each secret and config whose content the files give."""
-        state = self._state
+        state, removed = self._state, self._removed_since_baseline()
         for secret in self._stack.secrets:
             if GENERATED in secret.annotations.labels:
                 chosen = choose_generated(secret.annotations.name, state.secrets, self._mounted["secret"])
             else:
-                chosen = choose_secret(
-                    secret, state.secrets, self._family("secret", secret.annotations.name), same_secret
-                )
+                versions = self._family("secret", secret.annotations.name)
+                chosen = choose_secret(secret, state.secrets, versions, same_secret)
+                if chosen.rotates and (former := next((name for name in removed if had_content(name, secret)), "")):
+                    # The commit does not change the secret, so the rotation stays. The next commit needs the entry too.
+                    chosen = Chosen(full_name(current(versions, self._mounted["secret"])), True, False)
+                    self.declared[entry("secret", former)] = ""
             yield self._step("secret", secret, chosen)
         room = _MAX_SHOWN_CONTENT
         for config in self._stack.configs:
@@ -268,6 +276,13 @@ class _FilePlanner:
             content = _content(current(versions), config) if 0 < size <= room else ()
             room -= size if content else 0
             yield self._step("config", config, chosen, content)
+
+    def _removed_since_baseline(self) -> list[str]:
+        """Return the versions that had the content of the deployed commit's secrets, and that a user has removed."""
+        if self._since is None or self._since.undoes_drift:
+            return []
+        listed = (one.partition(" ") for one in self._since.objects)
+        return sorted(name for kind, _, name in listed if kind == "secret" and name not in self._state.secrets)
 
     def _family(self, kind: str, name: str) -> list[Any]:
         return self._families[kind].get(name, [])

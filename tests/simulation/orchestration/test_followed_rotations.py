@@ -61,16 +61,37 @@ async def test_the_commit_after_a_failed_one_completes_its_rotation():
         assert values(world) == {"new"}
 
 
+async def rotate_and_remove(world):
+    await world.do(rotate)
+    await asyncio.sleep(200)
+    await world.do(remove_file, SECRET, "shop_key")
+
+
 @on_virtual_time
-async def test_a_commit_that_brings_back_a_removed_value_says_so():
+async def test_a_removed_value_stays_away_until_a_commit_changes_the_secret():
     async with followed() as world:
         await world.follow(shop("old"))
-        await world.do(rotate)
-        await asyncio.sleep(200)
-        await world.do(remove_file, SECRET, "shop_key")
-        await world.push(shop("old", 2))
+        await rotate_and_remove(world)
+        for version, state in ((2, "synced"), ("bad", "failed"), (3, "synced")):
+            await world.push(shop("old", version))
+            stored = {secret.spec.data for secret in world.store.secrets}
+            assert (world.state[0], values(world), stored) == (state, {"manual"}, {b"manual"})
+        assert world.container().env == ["V=3"]
+        await world.push(shop("new", 3))
+        assert values(world) == {"new"}
+        await world.push(shop("old", 3))
         assert values(world) == {"old"}
         assert "goes back to an older value" in str(unpack(revisions(world.store, "shop")[0].content).warnings)
+
+
+@pytest.mark.parametrize(("undo_drift", "value"), [(False, "new"), (True, "old")])
+@on_virtual_time
+async def test_a_changed_value_and_undo_drift_replace_the_rotation_of_a_removed_version(undo_drift, value):
+    async with followed() as world:
+        await world.follow(shop("old"), undo_drift=undo_drift)
+        await rotate_and_remove(world)
+        await world.push(shop(value, 2))
+        assert values(world) == {value}
 
 
 @on_virtual_time
