@@ -45,7 +45,13 @@ async def _credentials(request: web.Request) -> str:
         raise InvalidInput("nothing was added: give either a private key for SFTP, or the access key for S3")
     if bool(key_id) != bool(key):
         raise InvalidInput("nothing was added: S3 needs both the access key ID and the secret access key")
-    return f"AWS_ACCESS_KEY_ID={key_id}\nAWS_SECRET_ACCESS_KEY={key}\n" if key else private_key
+    return s3_credentials(key_id, key) if key else private_key
+
+
+def s3_credentials(key_id: str, key: str) -> str:
+    """Return the lines of a credentials secret. Without quotes, a space and # in a value would begin a comment."""
+    key_id, key = (f"'{value}'" if '"' in value else f'"{value}"' for value in (key_id, key))
+    return f"AWS_ACCESS_KEY_ID={key_id}\nAWS_SECRET_ACCESS_KEY={key}\n"
 
 
 async def _create_secret(session: Session, kind: str, content: str, undo: AsyncExitStack) -> str:

@@ -5,6 +5,8 @@ from google.protobuf.empty_pb2 import Empty
 
 from flota.client import lookup
 from flota.dashboard.volumes.backup_plans import holders_of
+from flota.dashboard.volumes.backup_targets import s3_credentials
+from flota.integrations.restic.access import s3_environment
 from flota.specs.volumes.backup_syntax import plan_tree
 from flota.v1.control_pb2 import ListSecretsRequest
 from flota.v1.specs_pb2 import ServiceSpec
@@ -50,6 +52,12 @@ async def test_a_refused_target_leaves_no_secret_in_the_swarm_or_on_the_page(
     assert error in page.partition('id="notes"')[2]
     assert "hunter2" not in page
     assert await stored(site) == []
+
+
+@pytest.mark.parametrize("key", ["a+b/c=", "a #b", '"a"', "'a'", 'a" #b', "a' #b"])
+def test_restic_gets_the_keys_of_s3_as_they_were_typed(key: str) -> None:
+    environment = s3_environment(s3_credentials("id", key).encode())
+    assert environment == {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": key}
 
 
 async def test_an_unusable_target_stays_with_a_warning_and_can_be_replaced(site: Site, tmp_path) -> None:
