@@ -93,7 +93,9 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
     check_replaceable(file)
     draft = file.with_name(f"{file.name}.part")
     try:
-        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as output:
+        # A leftover file could have other permissions, or be a symbolic link.
+        draft.unlink(missing_ok=True)
+        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as output:
             yield output
             output.flush()
             os.fsync(output.fileno())

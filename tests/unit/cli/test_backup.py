@@ -33,6 +33,16 @@ def test_a_backup_is_created_inspected_and_restored(swarm: Daemon, flota: Flota,
     assert swarm.local.requests[-1].listen_address == "10.0.0.9:2377"
 
 
+@pytest.mark.parametrize("is_link", [False, True])
+def test_a_leftover_draft_does_not_expose_a_backup(swarm: Daemon, flota: Flota, tmp_path: Path, is_link: bool) -> None:
+    file, draft, public = tmp_path / "swarm", tmp_path / "swarm.part", tmp_path / "public"
+    public.touch()
+    public.chmod(0o644)
+    (draft.symlink_to if is_link else draft.hardlink_to)(public)
+    assert flota("backup", "create", str(file)).status == 0
+    assert (stat.S_IMODE(file.lstat().st_mode), public.read_bytes()) == (0o600, b"")
+
+
 def test_a_locked_swarms_backup_is_encrypted(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     flota("swarm", "update", "--autolock")
     key = flota("swarm", "unlock-key", "-q").out.strip()
