@@ -12,7 +12,7 @@ class Listing(NamedTuple):
     fix: str
     # Markdown for the reference page.
     meaning: str
-    remedy: str
+    remedy: str = ""
     is_critical: bool = False
 
 
@@ -44,18 +44,14 @@ class Code(StrEnum):
         "on {node}: journalctl -u flota; check its kernel settings and other firewalls",
         meaning="A node's kernel keeps refusing a route, a neighbour entry, a firewall rule, a tunnel or an address. "
         "The node applies everything else, and keeps retrying.",
-        remedy="The text has the kernel's reason. Run `flota doctor` on the node, which checks kernel modules, "
-        "settings and other firewalls.",
         is_critical=True,
     )  # fmt: skip
     COMPONENT_FAILING = "node-component-failing", Listing(
         "node",
         "{subject} keeps failing: {cause}",
         "on {node}: journalctl -u flota",
-        meaning="A component of a node keeps failing: a background loop, a child process such as the manager or the "
-        "dashboard, or a write to its disk. This code also stands for a node's conditions that the leader's release "
-        "does not know.",
-        remedy="Remove the cause that the text names. `journalctl -u flota` on the node has the details.",
+        meaning="A background loop or a child process of a node keeps failing, or a write to its disk does. A fault "
+        "that only a newer release of flota knows has this code too.",
     )  # fmt: skip
     CERTIFICATE_NOT_RENEWED = "node-certificate-not-renewed", Listing(
         "certificate",
@@ -63,8 +59,7 @@ class Code(StrEnum):
         "on {node}: journalctl -u flota; remove the cause, and the node tries again",
         meaning="A node keeps failing to renew or store its certificate, or one of its ports presents a certificate "
         "with less than 5 % of its lifetime left. Other nodes refuse it once that has expired.",
-        remedy="Read the node's log, and check its disk and clock. The node keeps trying. If a port presents an "
-        "old certificate, restart flota there; tasks keep running.",
+        remedy="Check the node's log, disk and clock. If a port presents an old certificate, restart flota there.",
     )  # fmt: skip
     IMAGE_TRANSFER_STALLED = "image-transfer-stalled", Listing(
         "node",
@@ -73,40 +68,34 @@ class Code(StrEnum):
         "pull {subject}",
         meaning="A node is getting an image from a registry or from other nodes, and no data has arrived for over "
         "30 seconds. Tasks that need the image cannot start there.",
-        remedy="Check the registry and its mirrors. For an image that only nodes have, check that they reach each "
-        "other on TCP port 7946. The node keeps trying, and continues where it stopped.",
+        remedy="Check the registry and its mirrors, or the [ports between nodes](configuration.md#ports).",
     )  # fmt: skip
     BUILD_STALLED = "build-stalled", Listing(
         "deploy",
         "the build of {subject} is stalled: {cause}",
         "interrupt the command that builds it; or to end all builds on {node}: systemctl restart flota",
-        meaning="An image build has printed nothing for ten minutes. This includes the builds of stacks that follow "
-        "a repository.",
-        remedy="Read the build's last output to find the step that hangs, and interrupt the command. If the step "
-        "is only slow, make it print its progress.",
+        meaning="An image build, also that of a followed stack, has printed nothing for ten minutes.",
+        remedy="Interrupt a build that hangs. Make a slow step print its progress.",
     )  # fmt: skip
     TASK_STUCK = "task-stuck", Listing(
         "node",
         "task {subject} is stuck: {cause}",
         "flota task inspect {subject}; repair the storage that it mounts, or drain and reboot {node}",
-        meaning="A task's processes do not end after SIGKILL, or its container cannot be removed. The usual cause "
-        "is a network share or a disk that hangs.",
-        remedy="Repair the storage that the task uses. If that is not possible, drain the node and reboot it.",
+        meaning="A task [cannot be killed](failures.md#a-task-cannot-be-killed), or its container cannot be removed. "
+        "The usual cause is a network share or a disk that hangs.",
     )  # fmt: skip
     LOG_SET_ASIDE = "manager-log-set-aside", Listing(
         "node",
         "the swarm may lack changes from its former log {subject}: {cause}",
         "repeat any missing changes; then on {node}: rm -r {subject}",
-        meaning="A manager has given up a log that conflicts with the others', usually because a disk snapshot was "
-        "restored. The swarm lacks the changes that only the former log holds.",
-        remedy="Check services, secrets and users, and repeat the missing changes by hand. Then remove the former log.",
+        meaning="A manager has given up a log that conflicts with the others', usually after the [restore of a "
+        "snapshot](restore-a-snapshot.md#three-managers). The swarm lacks the changes that only that log holds.",
     )  # fmt: skip
     MANAGER_HUNG = "manager-hung", Listing(
         "node",
         "{subject} was restarted: {cause}",
         "on {node}: journalctl -u flota",
-        meaning="A manager was restarted because it was stuck in a computation. A paused machine or a slow disk does "
-        "not cause this. The problem is listed for an hour.",
+        meaning="A manager was restarted because it was stuck in a computation. The problem is listed for an hour.",
         remedy="This is a defect of flota. Report it with the stack that `journalctl -u flota` on the node shows, "
         "and do not repeat the request that preceded it.",
     )  # fmt: skip
@@ -122,8 +111,8 @@ class Code(StrEnum):
         "node",
         "cannot ship logs to {subject}: {cause}",
         "on {node}: journalctl -u flota --grep 'log collector'; start the log collector",
-        meaning="A node cannot deliver log lines to a log collector. It buffers them on its disk, up to a limit.",
-        remedy="Start the collector, or correct its address with `flota service update --log-opt`.",
+        meaning="A node cannot deliver log lines to a collector, so they [wait on its "
+        "disk](logs.md#waiting-and-dropped-lines).",
     )  # fmt: skip
     LOGS_DROPPED = "logs-dropped", Listing(
         "node",
@@ -131,17 +120,15 @@ class Code(StrEnum):
         "on {node}: journalctl -u flota --grep 'dropped lines'; correct the log options or the collector's limits",
         meaning="Within the last minute, a node has dropped log lines: their collector refused them, or they no "
         "longer fitted on the node's disk.",
-        remedy="The text has the reason. Correct the service's labels or the collector's limits. If files were "
-        "deleted, keep more of them with `--log-opt max-file`.",
+        remedy="Correct the service's labels or the collector's limits, or keep more files with `--log-opt max-file`.",
     )  # fmt: skip
     DISK_READ_ONLY = "node-disk-read-only", Listing(
         "disk",
         "the disk at {subject} is read-only: {cause}",
         "if dmesg shows no I/O error on {node}: mount -o remount,rw {subject}",
         meaning="A file system that flota writes to is read-only. The kernel does that after an I/O error.",
-        remedy="Read `dmesg` on the node. After an I/O error, promote the copies of its volumes, drain it and "
-        "check the disk. The drain moves the volumes that have no copy. Otherwise mount the file system "
-        "writable again.",
+        remedy="If `dmesg` shows an I/O error, promote the copies of the node's volumes, and drain it. Otherwise "
+        "mount the file system writable again.",
         is_critical=True,
     )  # fmt: skip
     SECOND_WRITER = "docker-second-writer", Listing(
@@ -164,8 +151,7 @@ class Code(StrEnum):
         meaning="An nftables chain of another program drops the connections that a node forwards to its tasks, so "
         "routes and published ports do not answer there. A chain that admits some addresses or ports is not "
         "reported.",
-        remedy="Accept the interfaces `fl-*` with the command that the problem prints, and add the same rules to "
-        "`/etc/nftables.conf`.",
+        remedy="Run the printed command, and add the same rules to `/etc/nftables.conf`.",
         is_critical=True,
     )  # fmt: skip
     CONNECTION_TABLE_FULL = "node-connection-table-full", Listing(
@@ -173,6 +159,5 @@ class Code(StrEnum):
         "its connection tracking table (conntrack) is nearly full: {cause}",
         "on {node}: sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))",
         meaning="A node's connection tracking table is 90 % full. When it is full, the kernel drops new connections.",
-        remedy="Raise the sysctl `net.netfilter.nf_conntrack_max`, also in `/etc/sysctl.d`, or have clients reuse "
-        "their connections.",
+        remedy="[Enlarge the table](host.md#the-connection-table), or have clients reuse their connections.",
     )  # fmt: skip

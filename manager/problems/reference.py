@@ -12,6 +12,9 @@ _INTRODUCTION = """# Problem codes
 
 Every problem that `flota status` lists has one of these codes, which stay the same in later releases. The topic is
 the one for `flota notify add --on`. This page is made by `make docs`.
+
+**`flota status` prints each problem with the command that fixes it or shows its cause.** Some entries below add further
+help. If a situation is intended, [acknowledge it](../guides/problems.md#acknowledge-a-known-problem).
 """
 
 
@@ -27,7 +30,8 @@ def _entry(code: Code) -> str:
     facts += [f"pending for {_duration(code.delay)}"] if code.delay else []
     facts += ["[short outages add up](alarms.md#short-outages)"] if code.cumulative else []
     facts += ["shown to admins only"] if code.admin_only else []
-    return f"\n## {code.name}\n{'; '.join(facts)}.\n\n{code.meaning}\n\n**Fix:** {code.remedy}\n"
+    fix = f"\n**Fix:** {code.remedy}\n" if code.remedy else ""
+    return f"\n## {code.name}\n{'; '.join(facts)}.\n\n{code.meaning}\n{fix}"
 
 
 def _duration(seconds: float) -> str:

@@ -37,8 +37,8 @@ EXPIRES = Code(
     WARNING,
     meaning="The last certificate of a route's host expires within a quarter of its lifetime, and within 21 days. "
     "An expired certificate that no route needs is advice.",
-    remedy="Store a new certificate as a secret with the label `flota.front-door=certificate`. If it comes from an "
-    "ACME server, `certificate-missing` says why it is not renewed.",
+    remedy="[Store a new certificate](certificates.md#your-own-certificates). If it comes from an ACME server, "
+    "`certificate-missing` says why it is not renewed.",
     delay=60,
     short_id=True,
 )
@@ -56,8 +56,7 @@ MISSING = Code(
     WARNING,
     meaning="The swarm cannot get or renew the certificate of a host, or HAProxy refuses a certificate. It is critical "
     "for the dashboard, which does not answer without one.",
-    remedy="Remove the cause that the problem names; usually the host's DNS record does not lead to the swarm. The "
-    "leader retries at growing intervals, and `flota route retry HOST` asks for an attempt now.",
+    remedy="Usually the host's DNS record does not lead to the swarm. Correct it, and run `flota route retry HOST`.",
     delay=60,
 )
 USER_EXPIRES = Code(
@@ -66,8 +65,7 @@ USER_EXPIRES = Code(
     WARNING,
     meaning="A user's certificate expires within a quarter of its lifetime, and within 14 days. The user also "
     "sees this problem.",
-    remedy="Any command that the user runs through a context renews it. Otherwise invite the user again, or remove the "
-    "user.",
+    remedy="[Renew it](contexts.md#renewal), or invite the user again.",
     admin_only=True,
     short_id=True,
 )

@@ -16,7 +16,6 @@ NO_NOTIFIER = Code(
     "swarm",
     ADVICE,
     meaning="The swarm has services but no notifier, so a problem is noticed only when somebody looks.",
-    remedy="Add one with `flota notify add URL`. If Prometheus alerts you instead, acknowledge this advice.",
     admin_only=True,
 )
 

@@ -9,8 +9,8 @@ CONTROLLER_FAILING = Code(
     "controller-failing",
     "swarm",
     WARNING,
-    meaning="A controller of the leader keeps raising an exception, so its work, such as backups or notifications, is "
-    "not done. This is a defect in flota. The other controllers keep working.",
+    meaning="A controller of the leader keeps failing, so its work, such as backups or notifications, is not done. "
+    "This is a defect in flota.",
     remedy="Report it with the traceback from the leader's log. If the problem names an object, changing or removing "
     "that object may help.",
     admin_only=True,

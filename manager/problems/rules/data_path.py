@@ -22,20 +22,18 @@ PATH_LOSS = Code(
     meaning="Packets from one node to the tasks of another are lost, although both nodes reach the managers. "
     "Published ports, routes and connections between services lose traffic on that path. A loss of a few percent is a "
     "warning.",
-    remedy="`flota network doctor` tells a firewall from a wrong MTU. Open UDP ports 4789 and 51820 to 51822 "
-    "between the nodes. If only large packets are lost, lower the MTU of the nodes' interfaces, "
-    "and restart flota there. If only TCP is lost, turn off checksum offload on both nodes with "
-    "`ethtool -K INTERFACE tx off`.",
+    remedy="Open the [ports between nodes](configuration.md#ports). If only large packets are lost, lower the MTU of "
+    "the nodes' interfaces, and restart flota there. If only TCP is lost, run `ethtool -K INTERFACE tx off` on both "
+    "nodes.",
 )
 BALANCER_LOSS = Code(
     conditions.Code.BALANCER_LOSS.value,
     "network",
     CRITICAL,
-    meaning="Probes to a published port, a virtual address or a port of the reverse proxy get no answer, although the "
-    "paths to other nodes work. If only one node is affected, another program has probably changed its firewall "
-    "rules.",
-    remedy="`flota network doctor` tries the ports on all nodes. Restarting flota on a node loads its rules again, "
-    "and `flota service update --force` replaces the tasks.",
+    meaning="A published port, a virtual address or a port of the reverse proxy does not answer, although the paths "
+    "to other nodes work. If only one node is affected, another program has probably changed its firewall rules.",
+    remedy="Restart flota on that node to load its rules again, or replace the tasks with `flota service update "
+    "--force`.",
     # The other nodes need up to one probe interval to find the same loss, or its cause.
     grace=10,
 )

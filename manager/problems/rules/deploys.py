@@ -16,10 +16,9 @@ UPDATE_FAILED = Code(
     "update-failed",
     "deploy",
     WARNING,
-    meaning="The last update of a service has failed, and was paused or rolled back. A rollback by hand is no failure.",
-    remedy="If it is paused, run `flota service resume SERVICE` or `flota service rollback SERVICE`; after a stack's "
-    "deploy, `flota stack promote STACK` or `flota stack abort STACK`. The problem clears when a later update "
-    "completes.",
+    meaning="The last update of a service has failed, and was paused or rolled back. A rollback by hand is no "
+    "failure. The problem clears when a later update completes.",
+    remedy="[Resume it, or roll it back](../guides/rollback.md).",
     short_id=True,
 )
 UPDATE_PAUSED = Code(
@@ -27,7 +26,6 @@ UPDATE_PAUSED = Code(
     "deploy",
     WARNING,
     meaning="A user has paused an update, so the service may run two versions.",
-    remedy="Run `flota service resume SERVICE` or `flota service rollback SERVICE`.",
     delay=60,
 )
 COMMIT_FAILED = Code(
@@ -35,33 +33,30 @@ COMMIT_FAILED = Code(
     "deploy",
     WARNING,
     meaning="The newest commit of a stack that follows a repository could not be built or deployed.",
-    remedy="Push a commit that works. `flota stack ls` shows which commit runs.",
     short_id=True,
 )
 COMMIT_PARTIAL = Code(
     "commit-partial",
     "deploy",
     WARNING,
-    meaning="A commit was deployed after a user's rollback, and has left services rolled back. The stack runs a mix "
-    "that no commit describes.",
-    remedy="`flota stack sync STACK` deploys the whole commit, and overwrites changes by hand. To keep the old "
-    "version, revert its change in the repository.",
+    meaning="A commit has left services [rolled back](git.md#after-a-rollback), so the stack runs a mix that no "
+    "commit describes.",
+    remedy="Run `flota stack sync STACK`. To keep the old version, revert its change in the repository.",
 )
 RELEASE_HELD = Code(
     "release-held",
     "deploy",
     WARNING,
-    meaning="The release of a commit waits for a user: an update is paused, a canary has too few requests, or "
-    "it has failed with `--on-failure hold`.",
-    remedy="Remove the cause, run `flota stack promote STACK` or `flota stack abort STACK`, or push another commit.",
+    meaning="The release of a commit is [held](stack-releases.md#verdict) until a user promotes or aborts it, or "
+    "pushes another commit.",
     short_id=True,
 )
 ROLLBACK_FAILED = Code(
     "rollback-failed",
     "deploy",
     CRITICAL,
-    meaning="A release of a stack has failed, and so has its rollback.",
-    remedy="`flota stack ps STACK` shows the cause. The problem clears when a later deploy or commit completes.",
+    meaning="A release of a stack has failed, and so has its rollback. The problem clears when a later deploy or "
+    "commit completes.",
     short_id=True,
 )
 VARIABLE_UNSET = Code(
@@ -70,8 +65,7 @@ VARIABLE_UNSET = Code(
     WARNING,
     meaning="A stack runs with an empty value for a variable that is not set. Its last revision already did; "
     "any other unset variable fails a deploy or commit.",
-    remedy="Set the variable, or give it a default in the file: `${NAME:-}` allows an empty value. Then deploy again. "
-    "A followed stack gets its variables from `flota stack follow` with `--env` or `--env-secret`.",
+    remedy="Set the variable, or write `${NAME:-}` in the file, and deploy again.",
     short_id=True,
 )
 

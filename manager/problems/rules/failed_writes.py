@@ -16,12 +16,10 @@ WRITE_FAILED = Code(
     "volume-write-failed",
     "copies",
     WARNING,
-    meaning="The disk of a volume has [failed a write](failing-disks.md#failed-writes), as on a full thin pool. The "
-    "volume may have zeros in place of data, and so may its later copies and backups. Each earlier copy becomes a kept "
-    "state. A failover sends no last sync while the problem lasts.",
-    remedy="Repair the disk, and check the data with the program's own tools. If it is intact, run "
-    "`flota volume create --accept --node NODE VOLUME`. Otherwise, [restore the kept state or an earlier "
-    "backup](failing-disks.md#failed-writes) in place. An acknowledgement only stops the alarm.",
+    meaning="The disk of a volume has failed a write, as on a full thin pool. The volume may have zeros in place of "
+    "data, and so may its later copies and backups.",
+    remedy="[Check the data, and accept or restore it](failing-disks.md#failed-writes). An acknowledgement only stops "
+    "the alarm.",
 )
 
 

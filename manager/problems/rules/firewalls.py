@@ -24,7 +24,6 @@ CLOSED = Code(
     ADVICE,
     meaning="A node's [firewall](host.md#firewalls) keeps outside clients from a published port, or from a port of the "
     "reverse proxy.",
-    remedy="If the port is meant for everyone, run the printed command on that node. If not, acknowledge the problem.",
 )
 BYPASSED = Code(
     FIREWALL_BYPASSED_CODE,
@@ -33,8 +32,7 @@ BYPASSED = Code(
     meaning="A published port, or a port of the reverse proxy, answers although a node's firewall denies it. The port "
     "was [published before release 0.11.0](host.md#ports-from-before-an-upgrade), or the node cannot apply its "
     "firewall to published ports.",
-    remedy="Admit the port's clients in the firewall, and run the printed command that ends the exception. If no such "
-    "command is printed, run `flota doctor` on the node.",
+    remedy="Admit the port's clients, and run the printed command. If there is none, run `flota doctor` on the node.",
 )
 
 

@@ -46,7 +46,6 @@ CONFLICT = Code(
     meaning="A program of a node listens on a port that a service publishes there, or that the reverse proxy had "
     "first. The port hides that program from its clients. [SSH keeps its port](networks.md#ports-that-a-node-needs), "
     "so that the service is unreachable there. flota also serves a port that Docker publishes too.",
-    remedy="Publish another port, or only on another address, or stop the program.",
 )
 SUBNET_CONFLICT = Code(
     SUBNET_CONFLICT_CODE,
@@ -54,7 +53,7 @@ SUBNET_CONFLICT = Code(
     WARNING,
     meaning="A network's subnet overlaps an address or route of a node, so its containers cannot reach machines there. "
     "It is advice for a subnet that you have chosen, which may overlap on purpose.",
-    remedy="[Move the network](clouds.md#when-a-node-collides) with the printed command.",
+    remedy="[Move the network](clouds.md#when-a-node-collides).",
     delay=30,
 )
 

@@ -32,9 +32,7 @@ JOB_FAILED = Code(
     WARNING,
     meaning="A job has failed, or has found no node for ten minutes. For a scheduled job, this also covers runs that "
     "time out, are missed or refused, keep being skipped or cancelled, or wait for a failed job.",
-    remedy="Read `flota logs SERVICE`, and `flota service runs SERVICE` for a schedule. `flota service explain "
-    "SERVICE` shows why a job gets no node. The problem clears when a run succeeds; `flota service run SERVICE` "
-    "starts one now.",
+    remedy="Read `flota logs SERVICE`. The problem clears when a run succeeds; `flota service run SERVICE` starts one.",
     short_id=True,
 )
 

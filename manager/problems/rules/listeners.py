@@ -32,9 +32,8 @@ NOT_LISTENING = Code(
     meaning="No task of a service listens on a port that [clients can reach](services.md#sockets-that-count), "
     "although its earlier tasks did. It is only advice if the tasks listen on other ports, and just an unpublished "
     "port is missing.",
-    remedy="Read `flota logs SERVICE`, and roll back a version that hangs. [List the service's "
-    "ports](services.md#listed-ports) with `--wait-for-ports`, so that updates wait for a slow program and fail for "
-    "one that hangs. If the service need not listen any more, set `--wait-for-ports none`.",
+    remedy="Roll back a version that hangs, and [list the service's ports](services.md#listed-ports). If it need not "
+    "listen any more, set `--wait-for-ports none`.",
     grace=5,
     delay=30,
 )

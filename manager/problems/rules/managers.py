@@ -26,8 +26,8 @@ NO_LEADER = Code(
     "swarm",
     CRITICAL,
     meaning="The managers have no leader or no quorum. Tasks keep running, but nothing can be changed and no task is "
-    "replaced. The other listed problems come from the last state of the manager that answered. Without a "
-    "leader there are no notifications and no `flota_problems`, so watch for this from outside.",
+    "replaced. No notification is sent and `flota_problems` is missing, so [watch for this from "
+    "outside](notifications.md#heartbeats).",
     remedy=f"{RESTORE_QUORUM.capitalize()}.",
 )
 UNREACHABLE = Code(
@@ -47,8 +47,7 @@ STALLED = Code(
     "node",
     CRITICAL,
     meaning="A manager answers the leader but stores no changes, so it does not count towards the quorum.",
-    remedy="Usually its disk hangs. Demote it, and promote it again when the disk works; it then gets a new copy of "
-    "the state.",
+    remedy="Usually its disk hangs. Demote it, and promote it again when the disk works.",
     grace=20,
 )
 DIVERGED = Code(
@@ -67,7 +66,6 @@ SLOW_DISK = Code(
     WARNING,
     meaning="A write to a manager's Raft log has recently taken a second or more. Changes and elections are slow if "
     "the quorum needs that manager. Running tasks are not affected.",
-    remedy="Move other load off that disk, or give the manager's state directory a quicker one.",
     delay=120,
 )
 COUNT = Code(

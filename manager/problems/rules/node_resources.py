@@ -10,11 +10,10 @@ DISK_FULL = Code(
     "node-disk-full",
     "disk",
     WARNING,
-    meaning="A file system that flota writes to has less than 5 % and less than 1 GiB left, or is short of inodes. It "
-    "is critical when nothing is free. If it holds the state directory, the node gets no new tasks until one and a "
-    "half times that space is free.",
-    remedy="`flota system df -v` shows what takes the space. `flota image prune` and `flota volume prune` free some. "
-    "You can also [delete files from a volume](disk.md#deleting-files-from-a-volume).",
+    meaning="A file system that flota writes to is [nearly full](disk.md). It is critical when nothing is free. If it "
+    "holds the state directory, the node gets no new tasks until one and a half times the threshold is free.",
+    remedy="Run `flota image prune` or `flota volume prune`, or [delete files from a "
+    "volume](disk.md#deleting-files-from-a-volume).",
     short_id=True,
 )
 PRESSURE = Code(
@@ -23,8 +22,7 @@ PRESSURE = Code(
     WARNING,
     meaning="A node has less than 5 % and less than 256 MiB of its memory left, or less than 5 % of its process ids. "
     "It gets no new tasks until one and a half times that amount is free.",
-    remedy="`flota stats` shows what each task uses. Limit the largest with `--limit-memory` or `--limit-pids`, or "
-    "move services to other nodes.",
+    remedy="Limit the largest tasks with `--limit-memory` or `--limit-pids`, or move services to other nodes.",
     grace=20,
 )
 _RESOURCES = {

@@ -37,8 +37,7 @@ DOWN = Code(
     CRITICAL,
     meaning="A node has stopped sending heartbeats. It had not left the swarm, and was not drained. "
     "During its [rolling reboot](reboots.md) the problem is pending.",
-    remedy="Start the machine, and run `flota doctor` on it. If all managers have new addresses, run `flota swarm join "
-    "NEW_ADDRESS` on it. If it is gone for good, run `flota node rm NODE`.",
+    remedy="Start the machine, and run `flota doctor` on it. If it is gone for good, run `flota node rm NODE`.",
     delay=PAUSE_AND_RECONNECT,
     uninterrupted=True,
     short_id=True,
@@ -48,11 +47,10 @@ DISCONNECTED = Code(
     "node-disconnected",
     "node",
     WARNING,
-    meaning="A node's daemon stopped gracefully over a minute ago. Its containers may still run, but nothing watches "
-    "or restarts them. After five minutes the problem becomes `node-down`. A drained node is not reported. "
-    "A node also stays disconnected for as long as the leader refuses its release.",
-    remedy="Run `systemctl restart flota` on the node. If flota does not start, read `journalctl -u flota`. A manager "
-    "with autolock needs `flota swarm unlock`. [Upgrade a refused node](upgrades.md#a-refused-node) by hand.",
+    meaning="A node's daemon [stopped gracefully](failures.md#a-daemon-stops-gracefully) over a minute ago, or the "
+    "leader [refuses its release](upgrades.md#a-refused-node). Nothing watches or restarts its containers. A drained "
+    "node is not reported.",
+    remedy="Run `systemctl restart flota` on the node. A manager with autolock needs `flota swarm unlock`.",
     short_id=True,
 )
 OFFLINE = Code(
@@ -60,16 +58,14 @@ OFFLINE = Code(
     "node",
     ADVICE,
     meaning="A node is down on purpose: it has left the swarm, or was drained before it stopped.",
-    remedy="Start it again, or run `flota node rm NODE`.",
 )
 CLONE = Code(
     "node-clone",
     "node",
     CRITICAL,
-    meaning="A machine runs a copy of a node's disk, and was refused. It is a warning if a clone acted as the node "
-    "until the original returned, because the clone has what tasks wrote in that time.",
-    remedy="Save the clone's data if you need it. Then run `flota swarm leave` on it, change its hostname, "
-    "restart flota, and join it as a new node.",
+    meaning="A machine runs a [clone](addresses.md#clones) of a node's disk, and was refused. It is a warning if the "
+    "clone acted as the node until the original returned.",
+    remedy="Save the clone's data if you need it, and make it a separate node.",
 )
 SHARED_HOSTNAME = Code(
     "node-hostname-shared",

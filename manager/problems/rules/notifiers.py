@@ -16,10 +16,9 @@ NOTIFIER_FAILING = Code(
     "notifier-failing",
     "swarm",
     WARNING,
-    meaning="The leader cannot [deliver](notifications.md#delivery) a notifier's messages or a heartbeat, or has "
-    "dropped a message that the receiver refuses. It tells the other notifiers.",
-    remedy="`flota notify test NAME` tries it now. Every manager must be able to reach the receiver. If the URL is no "
-    "longer valid, remove the notifier and add it again.",
+    meaning="The leader cannot [deliver](notifications.md#delivery) a notifier's messages or a heartbeat. It tells "
+    "the other notifiers.",
+    remedy="Let every manager reach the receiver. If the URL is no longer valid, remove the notifier and add it again.",
     delay=30,
     admin_only=True,
 )

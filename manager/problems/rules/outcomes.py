@@ -24,9 +24,8 @@ ROUTE_FAILING = Code(
     CRITICAL,
     meaning="At least half of an HTTP route's requests through one node keep [failing](alarms.md#failed-requests). A "
     "few failed requests are not enough. [Short outages add up](alarms.md#short-outages).",
-    remedy="Read `flota logs SERVICE`, and check the route's port, protocol and timeout. If an update is the cause, "
-    "run `flota service rollback SERVICE`. If the requests are long polls, give the route a `timeout=` that is longer "
-    "than a poll.",
+    remedy="Check the service's log, and the route's port and protocol. For long polls, give the route a longer "
+    "`timeout=`.",
 )
 NOT_ACCEPTING = Code(
     conditions.Code.TASK_NOT_ACCEPTING.value,
@@ -34,8 +33,7 @@ NOT_ACCEPTING = Code(
     CRITICAL,
     meaning="A program listens on a published or routed port, but its queue of connections stays full, so new "
     "connections time out. The program hangs or is overloaded.",
-    remedy="`flota service update --force SERVICE` replaces the tasks; with a health check, flota does that by itself. "
-    "Scale an overloaded service up.",
+    remedy="Replace the tasks, as a health check would. Scale an overloaded service up.",
 )
 OOM_KILLS = Code(
     conditions.Code.TASK_OOM_KILLS.value,
@@ -51,8 +49,7 @@ NAME_SERVER_DOWN = Code(
     CRITICAL,
     meaning="A name server to which a node forwards its tasks' queries does not answer, or fails every query. It is a "
     "warning if another server answers instead.",
-    remedy="Start the server, or replace it in the node's `/etc/resolv.conf` or the service's `--dns`. A change of "
-    "the file applies to running tasks.",
+    remedy="Start the server, or replace it in the node's `/etc/resolv.conf` or the service's `--dns`.",
 )
 
 

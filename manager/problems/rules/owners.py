@@ -18,8 +18,8 @@ OWNER_LOST = Code(
     WARNING,
     meaning="A schedule, followed stack, followed image or webhook no longer runs, because its owner was removed or "
     "has lost a right that it needs. Also listed for a notifier whose admin was removed under release 0.2.0.",
-    remedy="Give the owner the right back, or choose another owner with `flota user transfer OWNER USER`. Whoever "
-    "updates a scheduled job becomes its owner. Remove a webhook or a notifier, and create it again.",
+    remedy="Give the [owner](roles.md#owners) the right back, or run `flota user transfer OWNER USER`. Create a "
+    "webhook or a notifier again.",
 )
 
 

@@ -23,8 +23,6 @@ LEADER_OUTAGE = Code(
     WARNING,
     meaning="The managers had no leader for 30 seconds or more, so nothing was changed, replaced or reported. The "
     "next leader lists this for ten minutes.",
-    remedy="Read the managers' logs of that time. Usual causes are managers that were down, a partition, and slow "
-    "disks.",
 )
 LEASE_EXPIRED = Code(
     "task-lease-expired",
@@ -32,7 +30,7 @@ LEASE_EXPIRED = Code(
     WARNING,
     meaning="A task was killed because its node could not renew the [lease](volume-copies.md) of its volume. The node "
     "was down or partitioned, or most managers were. Each such task is listed for ten minutes.",
-    remedy="Check that the service runs again. If it should outlast such outages, give the mount a longer `lease=`.",
+    remedy="If the service should outlast such outages, give the mount a longer `lease=`.",
 )
 
 

@@ -47,8 +47,7 @@ AFFINITY = Code(
     WARNING,
     meaning="A task breaks a `same-node` or `other-node` constraint, and cannot move: no node can take it, it is tied "
     "to its node, or one of the two services is not ready.",
-    remedy="`flota service explain --nodes SERVICE` shows why each node refuses the task. Make room, move the task's "
-    "volume, or remove the constraint.",
+    remedy="Free capacity on a suitable node, move the task's volume, or remove the constraint.",
     grace=5,
     delay=30,
 )

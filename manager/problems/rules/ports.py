@@ -31,8 +31,8 @@ NO_BACKEND = Code(
     meaning="A service's tasks do not listen on the target of a published TCP port, so connections are refused. It is "
     "a warning if other tasks or ports of the service work, and advice if the service is scaled to zero. flota does "
     "not check ranges of three or more ports, or tasks in the host's network.",
-    remedy="Publish the port that the program listens on, and have it listen on 0.0.0.0. Remove a port that is not "
-    "needed with `flota service update --publish-rm`. Give a program that starts slowly a health check.",
+    remedy="Publish the port that the program listens on, and have it listen on 0.0.0.0. Give a program that starts "
+    "slowly a health check.",
     grace=20,
     delay=30,
 )

@@ -13,18 +13,16 @@ REBOOT_REQUIRED = Code(
     "reboot-required",
     "node",
     ADVICE,
-    meaning="A node has the file `/run/reboot-required`, which packages such as the kernel create when they are "
-    "upgraded. The text says why its last reboot was skipped, or that the file has survived it.",
-    remedy="Run `flota node reboot NODE`, or set a [maintenance window](reboots.md#maintenance-window).",
+    meaning="A node [requires a reboot](reboots.md). The problem says why its last reboot was skipped, or did not "
+    "help.",
 )
 REBOOT_FAILED = Code(
     "reboot-failed",
     "node",
     CRITICAL,
-    meaning="A [rolling reboot](reboots.md) has stopped at a node: its tasks did not leave, its reboot command failed, "
-    "or it did not come back in time. No other node is rebooted.",
-    remedy="The problem ends when the node is back or removed. `flota node reboot NODE` tries again, and `flota node "
-    "reboot --cancel NODE` lets other nodes be rebooted without it.",
+    meaning="A [rolling reboot](reboots.md#failures) has stopped at a node. No other node is rebooted until that one "
+    "is back or removed.",
+    remedy="`flota node reboot NODE` tries again, and `flota node reboot --cancel NODE` goes without it.",
 )
 
 

@@ -9,7 +9,7 @@ RECOVERY_UNFINISHED = Code(
     CRITICAL,
     meaning="`flota recover` has not reported success: it is running, was interrupted, or has failed. Until it starts "
     "the services, backups, schedules and notifications are suspended.",
-    remedy="Run `flota recover` again, without options. It names what is missing, and how to decide about it.",
+    remedy="Run `flota recover` again, without options.",
 )
 
 

@@ -32,7 +32,6 @@ OUTDATED = Code(
     WARNING,
     meaning="A secret or config was rotated, but a service, route, followed stack or backup target has another version "
     "than the current one. This is only advice if the stack's file names that version with its number.",
-    remedy="Deploy the consumer's stack again, or update the consumer with the printed command.",
     # A rotation stores the new version first, and then updates the consumers one after the other.
     delay=30,
 )
@@ -49,8 +48,8 @@ BACKUP_KEY = Code(
     "backup",
     WARNING,
     meaning="A change of a backup target's password has not ended. Backups work, but the old password may open them.",
-    remedy="Run `flota backup target update --password-secret` again. If the target allows no deletions, remove the "
-    "old keys with restic, and then the old secret.",
+    remedy="Repeat the change. If the target allows no deletions, remove the old keys with restic, and then the old "
+    "secret.",
     admin_only=True,
 )
 

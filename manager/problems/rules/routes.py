@@ -45,7 +45,7 @@ NO_BACKEND = Code(
     "is scaled to zero, or its tasks have completed. It is a warning if some tasks do listen, or if the service is "
     "scaled to zero. A service that is stopped or asleep is not reported.",
     remedy="Name the program's port in the route, and have the program listen on 0.0.0.0. Scale the service up, or "
-    "stop it with `flota service stop SERVICE`.",
+    "stop it.",
     delay=30,
 )
 MISCONFIGURED = Code(
@@ -55,7 +55,6 @@ MISCONFIGURED = Code(
     meaning="A route is closed (403) because something that it names is missing or unsupported, or HAProxy refuses "
     "the route (503). This code also covers labels without effect, and a service that takes the requests of all "
     "routes by publishing port 80 or 443.",
-    remedy="`flota route ls` shows the state of every route. Correct the route or the labels, and deploy again.",
     delay=30,
 )
 PROXY_DOWN = Code(
@@ -65,8 +64,8 @@ PROXY_DOWN = Code(
     meaning="A node's reverse proxy does not answer, or cannot pass the dashboard's requests to a manager. Or "
     "`--front-door-constraint` excludes all running nodes, or the holder of a floating address. It is a warning if "
     "HTTPS works, and another program has port 80.",
-    remedy="The problem names the cause. Usually HAProxy is not installed, or another program has port 80 or 443. "
-    "If HAProxy hangs, end its process, and flota starts a new one.",
+    remedy="Usually HAProxy is not installed, or another program has port 80 or 443. If HAProxy hangs, end its "
+    "process, and flota starts a new one.",
 )
 FLOATING_ADDRESS = Code(
     "floating-address-unassigned",

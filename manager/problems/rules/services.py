@@ -69,7 +69,6 @@ REPLICAS = Code(
     "critical if no task is ready. The problem stays pending while new tasks are within their health check's start "
     "period. It is advice while a service without ports and routes has exited with status 0, and waits for its "
     "restart delay.",
-    remedy="`flota service ps SERVICE` shows why tasks fail, and `flota service explain SERVICE` why they get no node.",
     delay=60,
     cumulative=True,
     short_id=True,
@@ -80,9 +79,8 @@ CRASHING = Code(
     WARNING,
     meaning="A replica has crashed or run out of memory three times, less than 30 minutes apart. The problem clears "
     "when its task has run much longer than the crashed ones.",
-    remedy="Read `flota logs SERVICE`. If tasks run out of memory, raise `--limit-memory`, or "
-    "`--reserve-memory` if their node is full. If a volume is damaged, repair it with "
-    "`flota run --volumes SERVICE.SLOT COMMAND`.",
+    remedy="Read `flota logs SERVICE`. See also [Memory](memory.md#when-a-node-is-full), and [repairing a "
+    "volume](one-offs.md#the-volume-of-a-task-that-cannot-start).",
 )
 REPEATING = Code(
     "service-repeating",
@@ -90,15 +88,14 @@ REPEATING = Code(
     ADVICE,
     meaning="A replica of a stack's service keeps exiting with status 0 and being restarted, and its file sets no "
     "restart policy. Docker Compose runs a service without `restart` only once.",
-    remedy='If the service is meant to run once, set `restart: "no"`. If it is meant to repeat, set '
-    "`restart: always`, or acknowledge the problem.",
+    remedy='Set `restart: "no"` or `restart: always`.',
 )
 IMAGE_ON_ONE_NODE = Code(
     "image-on-one-node",
     "copies",
     WARNING,
-    meaning="Only one node has the image of a service. No registry has it, and no other node can keep a copy, so the "
-    "service cannot start again if that node is lost.",
+    meaning="The image of a service is on only one node, and in no registry. The service cannot start again if that "
+    "node is lost.",
     remedy="Push the image to a registry and update the service, or make a second node available.",
     short_id=True,
 )

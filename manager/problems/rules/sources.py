@@ -16,9 +16,7 @@ SOURCE_UNREADABLE = Code(
     "deploy",
     WARNING,
     meaning="The leader cannot read the repository that a stack follows, or the image that a service follows. New "
-    "versions are not deployed. The text says so if a disk is full, or if a server refuses the credentials.",
-    remedy="Check the address, replace the credentials, or free disk space. Polling resumes by itself, and keeps "
-    "changes by hand.",
+    "versions are not deployed. Polling resumes by itself, and keeps changes by hand.",
     delay=900,
     short_id=True,
 )

@@ -52,16 +52,13 @@ UPDATE_STALLED = Code(
     meaning="No task of an update has changed for two minutes, beyond the update's delay and monitor time, the health "
     "check's start period and the stop grace period. Pulls, release commands and canary steps count as progress. A "
     "task that waits for a port is listed earlier, as advice.",
-    remedy="`flota service explain SERVICE` shows what the update waits for. `flota service rollback SERVICE` ends it.",
 )
 DEPLOY_STALLED = Code(
     "deploy-stalled",
     "deploy",
     WARNING,
-    meaning="A deploy or removal of a stack has not finished, and none of its tasks has changed for two minutes "
-    "beyond the waits that `update-stalled` allows. A running job counts as progress, in a followed stack for up to "
-    "an hour.",
-    remedy="`flota stack ps STACK` shows which tasks it waits for. `flota task kill TASK` ends a task that hangs.",
+    meaning="A deploy or removal of a stack has made no progress for two minutes, as defined under `update-stalled`. "
+    "A running job counts as progress, in a followed stack for up to an hour.",
 )
 DRAIN_STALLED = Code(
     "drain-stalled",
@@ -69,7 +66,6 @@ DRAIN_STALLED = Code(
     WARNING,
     meaning="A drained node still runs tasks, and none of them is leaving it. Copying a volume and waiting for a stop "
     "grace period count as progress.",
-    remedy="`flota service explain SERVICE` shows why no other node takes the task. Keep the node running.",
     grace=STALL_TIMEOUT,
 )
 

@@ -19,8 +19,7 @@ STANDBY_CANNOT_START = Code(
     meaning="A node keeps a copy of a service's volume, but the service could not start there after a failover. The "
     "node gets the image neither from another node nor from the registry, is not active, is excluded by the service's "
     "placement, or is smaller than its reservations. For a node that is not active, the problem stays pending.",
-    remedy="Remove the cause that the problem names. For an expired login, run `flota login` and `flota service update "
-    "--with-registry-auth SERVICE`. The managers try to copy the image every minute.",
+    remedy="For an expired login, run `flota login` and `flota service update --with-registry-auth SERVICE`.",
     # A node that is failing causes errors before it is known to be down.
     delay=30,
 )

@@ -15,13 +15,10 @@ TAKE_OVER_UNFINISHED = Code(
     conditions.Code.TAKE_OVER_UNFINISHED.value,
     "deploy",
     CRITICAL,
-    meaning="`flota stack deploy --take-over` or `flota stack hand-back` was killed or has failed, and has left a "
-    "project down: containers that ran in Docker are stopped, and flota has no stack of that name. Or a stack was "
-    "deployed although the last copy is unfinished, so that it may lack Docker's newest data.",
-    remedy="Repeat the command on that node, or return to Docker with `flota stack hand-back`. "
-    "`docker compose up` alone ends the problem, but leaves the containers without their restart policies, which "
-    "`flota stack hand-back` restores. If you have given the project up, "
-    "remove its journal `take-overs/STACK.json` from the node's state directory.",
+    meaning="A take-over or hand-back was killed or has failed, so neither Docker nor flota runs the project. Or the "
+    "stack was deployed before all data was copied, and may lack Docker's newest writes.",
+    remedy="[Repeat the command, or hand the project back](take-over.md#failures). If you have given the project up, "
+    "remove `take-overs/STACK.json` from the node's state directory.",
 )
 
 

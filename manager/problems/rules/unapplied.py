@@ -17,9 +17,8 @@ NOT_APPLIED = Code(
     "deploy",
     WARNING,
     meaning="A stack runs without a protection or a key that its files ask for, or mounts an `external` volume that "
-    "no node had. Its deploy has passed because the revision before it had the same gap; "
-    "[a new one is refused](compose.md#what-a-deploy-refuses).",
-    remedy="Follow the remedy in the problem's text, and deploy the stack again.",
+    "no node had. Its deploy [was not refused](compose.md#what-a-deploy-refuses) because the previous revision had "
+    "the same fault.",
 )
 
 

@@ -17,12 +17,8 @@ UNREADABLE = Code(
     "volume-file-unreadable",
     "copies",
     CRITICAL,
-    meaning="A node's disk answers reads of a file in a volume with an I/O error. Sync cycles, backups and moves that "
-    "read it fail, so copies and backups keep their last good state. The problem ends when the file is readable, "
-    "restored or deleted.",
-    remedy="Go on from a copy with `flota volume promote VOLUME`, or restore a backup in place. Both keep the damaged "
-    "state as another volume. If you delete the file instead, the copies lose it too. Then "
-    "[check the disk](failing-disks.md).",
+    meaning="A file in a volume [cannot be read](failing-disks.md#unreadable-files). Copies and backups keep their "
+    "last good state until the file is readable, restored or deleted.",
 )
 # A longer command would push the other remedies out of the problem's text.
 _MAX_QUOTED_PATH = 220

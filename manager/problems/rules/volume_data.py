@@ -29,8 +29,7 @@ LOST = Code(
     "copies",
     WARNING,
     meaning="A task waits because the node of its volume was removed, no longer has the volume, or cannot write.",
-    remedy="Mount the node's disk, promote a copy, or restore a backup. The last command that the problem prints "
-    "starts the task on an empty volume.",
+    remedy="Mount the node's disk, promote a copy, or restore a backup.",
 )
 STORAGE_CHANGED = Code(
     "volume-storage-changed",
@@ -38,8 +37,7 @@ STORAGE_CHANGED = Code(
     WARNING,
     meaning="The storage behind a volume's name is not mounted, was replaced, or holds an earlier state. flota starts "
     "no writer on it, and does not back it up, copy it or move it.",
-    remedy="Mount the right storage. If you have replaced it on purpose, run `flota volume create --accept --node NODE "
-    "VOLUME`.",
+    remedy="Mount the right storage, or [accept the new one](volumes.md#lost-and-swapped-data).",
 )
 ONLY_BACKUP_LEFT = Code(
     "volume-only-backup-left",
@@ -53,8 +51,7 @@ BACKUP_UNKNOWN = Code(
     "backup",
     WARNING,
     meaning="A task waits because no node has its volume, and flota cannot check whether a backup target has it.",
-    remedy="Make the target reachable; flota retries every few seconds. If the volume is new, run `flota volume create "
-    "--node NODE VOLUME`.",
+    remedy="Make the target reachable. If the volume is new, run `flota volume create --node NODE VOLUME`.",
 )
 HIDDEN = Code(
     "volume-hidden",
@@ -62,8 +59,7 @@ HIDDEN = Code(
     WARNING,
     meaning="The image declares a `VOLUME` below a mount's target that is not [a part of that "
     "mount](storage.md#below-a-mount). What the task writes there is not in the mount, nor in its backups.",
-    remedy="Save those files while the task runs, and then mount a volume at the image's path. If those "
-    "files are disposable, acknowledge the problem.",
+    remedy="Save those files while the task runs, and then mount a volume at the image's path.",
 )
 ANONYMOUS = Code(
     "volume-anonymous",
@@ -72,19 +68,16 @@ ANONYMOUS = Code(
     meaning="A task that runs beside others has written to its [own copy of shipped "
     "files](storage.md#tasks-side-by-side). Other tasks do not see those writes. When it ends, its node keeps them "
     "in a saved volume.",
-    remedy="Mount a named volume at the folder that it writes to. If the files are disposable, mount a tmpfs there, or "
-    "acknowledge the problem.",
+    remedy="Mount a named volume at that folder, or a tmpfs if the files are disposable.",
 )
 SPLIT = Code(
     "volume-split",
     "copies",
     WARNING,
-    meaning="Replicas of a service run on nodes that lack the data of their volume, and use separate directories "
-    "there. flota refuses a change that would cause this, so they were placed before 0.11.0. It is "
-    "advice if the volume never had a single writer.",
-    remedy="Scale the service to one replica, which keeps the task on the volume's home, or constrain it to that node. "
-    "Files that were written on other nodes stay there. To spread replicas, use shared storage. For a cache, set "
-    "`on-loss=empty` on the mount.",
+    meaning="Replicas that were placed before 0.11.0 run on nodes that lack the data of their volume, and use "
+    "separate directories there. It is advice if the volume never had a single writer.",
+    remedy="Scale the service to one replica, or [choose how the replicas share the "
+    "volume](volumes.md#more-replicas-of-a-service-with-data). Files that were written on other nodes stay there.",
 )
 NAME_CHANGED = Code(
     "volume-name-changed",
@@ -92,29 +85,27 @@ NAME_CHANGED = Code(
     WARNING,
     meaning="A volume's name is a template of its node's hostname or labels, and those have changed. New tasks get "
     "another volume, without the data. This is listed while the task history has a task that used the former volume.",
-    remedy="Give the node its former hostname or label, and restart the service. If the change is intended, remove the "
-    "former volume or acknowledge the problem.",
+    remedy="Give the node its former hostname or label, and restart the service. If the change is intended, remove "
+    "the former volume.",
 )
 BIND_SOURCE_MISSING = Code(
     "bind-source-missing",
     "copies",
     WARNING,
     meaning="A writer of a bind mount, or of a volume whose `device` is a path, waits for the node that has its "
-    "files. That node is unreachable, or the task cannot run there and no other node has the path on a network file "
-    "system. flota neither moves such a directory nor creates it again.",
-    remedy="Make that node available again. Otherwise, copy the files to the same path on another node, and name that "
-    "node in a constraint; drain the former node if it is unreachable. If the files are shared or disposable, give the "
-    "service its own `--lost-after`. The task then starts on any node that has the path.",
+    "files. That node is unreachable, or the task cannot run there.",
+    remedy="Make that node available, or [let the task move](volumes.md#bind-mounts-with-data). If you name another "
+    "node in a constraint, also drain an unreachable former node.",
 )
 FAILOVER_BLOCKED = Code(
     "failover-blocked",
     "copies",
     WARNING,
-    meaning="A service writes to a volume with `on-loss=copy`, and also to a local bind mount, or to a volume whose "
-    "`device` is a path. A failover would leave those files behind, so no copy is "
-    "promoted: all services of the volume wait for a lost node.",
-    remedy="Keep those files in a volume with the same copies, or the bind source on a network file system. If the "
-    "service can do without them, give it its own `--lost-after`. A bind source must exist on the node with the copy.",
+    meaning="A service writes to a volume with `on-loss=copy`, and also to a path of its node. A "
+    "[failover](volume-copies.md#failover) would leave those files behind, so all services of the volume wait for a "
+    "lost node.",
+    remedy="Keep those files in a volume with the same copies, or on a network file system. If they are disposable, "
+    "give the service its own `--lost-after`.",
 )
 # The other causes have their own rules, or resolve within seconds.
 _CODES = {Cause.LOST: LOST, Cause.ONLY_BACKUP: ONLY_BACKUP_LEFT, Cause.SEARCH_FAILED: BACKUP_UNKNOWN}

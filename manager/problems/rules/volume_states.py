@@ -35,8 +35,6 @@ HOME_BEHIND = Code(
     CRITICAL,
     meaning="Another node has a state of a volume that its home lacks, as after the "
     "[restore of a snapshot](restore-a-snapshot.md). The service may be running on old data.",
-    remedy="Go on from the later state with `flota volume promote --node NODE VOLUME`, or from the home's with "
-    "`flota volume create --accept --node HOME VOLUME`. The other state is kept.",
 )
 WENT_BACK = Code(
     "volume-went-back",
@@ -44,17 +42,17 @@ WENT_BACK = Code(
     WARNING,
     meaning="The home of a volume with `on-loss=copy` was [restored from a snapshot](restore-a-snapshot.md). No node "
     "had a later state, so the service has started without the writes since then. This is listed for a week.",
-    remedy="If a backup is later than the snapshot, restore it. Otherwise, acknowledge the problem.",
+    remedy="If a backup is later than the snapshot, restore it.",
 )
 STATE_KEPT = Code(
     "volume-state-kept",
     "copies",
     ADVICE,
-    meaning="A failover, a restore, a failed write or your choice has taken a state of a volume out of use. It may "
-    "have writes that the volume lacks. The problem names its node, and the size that it had then. No prune "
-    "removes it. [Saved volumes](storage.md#tasks-side-by-side) are listed too.",
-    remedy="Mount it in a container, and save what you need. Then remove it with `flota volume rm --node NODE NAME`. "
-    "Keep a state from before a failed write until [`volume-write-failed`](#volume-write-failed) is settled.",
+    meaning="A failover, a restore, a failed write or your choice has left earlier data of a volume on a node, under "
+    "another name. This *kept state* may have writes that the volume lacks. [Saved "
+    "volumes](storage.md#tasks-side-by-side) are listed too.",
+    remedy="Save what you need from it, and then run `flota volume rm --node NODE NAME`. If "
+    "[`volume-write-failed`](#volume-write-failed) is listed, end that problem first.",
 )
 _WENT_BACK_SECONDS = 7 * 86400
 

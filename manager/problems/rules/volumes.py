@@ -48,18 +48,15 @@ COPIES_BEHIND = Code(
     WARNING,
     meaning="A volume has fewer copies than its mount asks for, or they are too old. The loss of its node would cost "
     "more writes than planned.",
-    remedy="`flota volume inspect VOLUME` shows the copies and the cause. Copies go only to nodes on which the "
-    "service may run, so check its constraints.",
+    remedy="Copies go only to nodes on which the service may run, so check its constraints.",
     short_id=True,
 )
 ONLY_COPY_LEFT = Code(
     "volume-only-copy-left",
     "copies",
     WARNING,
-    meaning="A task waits because its volume is gone, but a node has a copy of it. flota does not start the task on an "
-    "empty volume beside that copy.",
-    remedy="`flota volume promote VOLUME` makes the copy the volume. To start empty, run `flota volume create --node "
-    "NODE VOLUME`.",
+    meaning="A task waits because its volume is gone, but a node has a copy of it.",
+    remedy="Promote the copy, or start empty with `flota volume create --node NODE VOLUME`.",
 )
 MOVE_FAILED = Code(
     "volume-move-failed",
@@ -75,7 +72,6 @@ BACKUP_FAILED = Code(
     CRITICAL,
     meaning="The last backup of a volume or of the swarm has failed, or its repository is not at the target. It is a "
     "warning if only a backup after a change has failed, or if the default backup of the swarm has never worked.",
-    remedy="Remove the cause that the problem names, and make a backup with the command that it prints.",
     short_id=True,
 )
 BACKUP_DAMAGED = Code(
@@ -84,8 +80,7 @@ BACKUP_DAMAGED = Code(
     CRITICAL,
     meaning="A repository has failed its check. Later backups share its data, so they may not restore either. No "
     "retention is applied until a check of all data passes.",
-    remedy="Repair the repository with restic, or move it away. The command that the problem prints makes a backup "
-    "and checks all data.",
+    remedy="Repair the repository with restic, or move it away. Then run the printed command.",
     short_id=True,
 )
 BACKUP_UNREADABLE = Code(
@@ -94,8 +89,7 @@ BACKUP_UNREADABLE = Code(
     WARNING,
     meaning="A target has a backup that restic cannot read. It may be the newest, so a restore or a recovery asks "
     "which backup to use. New backups are made, but the repository is not checked, and no backup expires.",
-    remedy="If the cause has passed, make a backup, which reads the list again. Otherwise remove the unreadable backup "
-    "with the command that the problem prints.",
+    remedy="Make a backup. If the problem stays, remove the unreadable backup with the printed command.",
 )
 BACKUP_NOT_EXPIRED = Code(
     "backup-not-expired",
@@ -112,16 +106,14 @@ BACKUP_TEST_FAILED = Code(
     CRITICAL,
     meaning="The last restore test of a volume's backup has failed, or no node could run it. The service may not come "
     "back from its backups.",
-    remedy="Remove the cause that the problem names, make a new backup if the data was at fault, and run the test with "
-    "the command that the problem prints. A [weaker test](backups.md#test-results) does not clear the problem.",
+    remedy="Make a new backup if the data was at fault, and [pass a test](backups.md#test-results).",
 )
 COPY_TEST_FAILED = Code(
     "volume-copy-test-failed",
     "copies",
     WARNING,
-    meaning="The last restore test of a volume's copy has failed. The service may not come back after a promotion.",
-    remedy="Remove the cause that the problem names, and run `flota volume verify VOLUME`. Only a test that passes "
-    "clears the problem.",
+    meaning="The last restore test of a volume's copy has failed. The service may not come back after a promotion. "
+    "Only a test that passes clears the problem.",
 )
 BACKUP_SHRUNK = Code(
     "backup-shrunk",
@@ -129,32 +121,28 @@ BACKUP_SHRUNK = Code(
     WARNING,
     meaning="Scheduled backups have become empty, or ten times smaller. The volume may have lost its data. "
     "Retention keeps the earlier backups while the problem lasts.",
-    remedy="Check the volume's data, and restore an earlier backup if it is lost. If the size is right, make a backup "
-    "with the command that the problem prints.",
+    remedy="Restore an earlier backup if the data is lost. If the size is right, run the printed command.",
 )
 BACKUP_APART = Code(
     "backup-volumes-apart",
     "backup",
     ADVICE,
-    meaning="The volumes of a task are backed up at different times. A database that spans them cannot be restored "
-    "from such backups.",
-    remedy="Give the plans the same target, schedule and time zone. If the volumes are independent, acknowledge this "
-    "advice.",
+    meaning="The volumes of a task are not backed up as one [set](backups.md#consistency). A database that spans them "
+    "cannot be restored from such backups.",
 )
 BACKUP_OVERDUE = Code(
     "backup-overdue",
     "backup",
     CRITICAL,
     meaning="A scheduled backup was not made in time.",
-    remedy="Check that the volume's node is up, and make a backup with the command that the problem prints.",
     short_id=True,
 )
 BACKUP_WARNING = Code(
     "backup-warning",
     "backup",
     ADVICE,
-    meaning="The last backup has a warning, for example because it is empty or files changed while they were read.",
-    remedy="`flota volume backup ls` shows all backups. The problem clears with the next backup that has no warning.",
+    meaning="The last backup has a warning, for example because it is empty or files changed while they were read. "
+    "The next backup without one ends the problem.",
 )
 SWARM_BACKUP_MISSING = Code(
     "swarm-backup-missing",
@@ -162,8 +150,6 @@ SWARM_BACKUP_MISSING = Code(
     WARNING,
     meaning="Volumes are backed up, but no target has a backup of the swarm's own state, or a plan for one. "
     "`flota recover` needs that backup.",
-    remedy="Give a target a plan with `flota backup target update --swarm-backup`. If you save the state in another "
-    "way, acknowledge this problem.",
 )
 UNPROTECTED = Code(
     "volume-unprotected",
@@ -171,8 +157,7 @@ UNPROTECTED = Code(
     ADVICE,
     meaning="A service writes to a local volume that has neither a copy nor a scheduled backup. Its data is lost with "
     "the disk of one node.",
-    remedy="Add `copies=2` to the mount, or schedule a backup with `flota service update --backup-add`. If the data is "
-    "disposable, acknowledge this advice.",
+    remedy="Add `copies=2` to the mount, or [schedule a backup](../guides/backups.md).",
 )
 # What a user must do before another backup can succeed.
 _BEFORE_BACKUP = {
