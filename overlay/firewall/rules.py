@@ -23,6 +23,7 @@ GATE = "flota-gate"
 # The table of ingress/allow_lists.py.
 ALLOW_LISTS = "flota-allow"
 SEGMENT_SIZES = "table bridge flota-mss"
+_FRAGMENTS = "table netdev flota-fragments"
 # The values of `meta priority` for the stages of a connection's first packet (admission.py).
 SELECTED, HELD, ADMITTED = "f107:3", "f107:1", "f107:2"
 PRECEDE_DOCKER = "add element inet flota before_docker { ipv4 : goto to_ports, ipv6 : goto to_ports }\n"
@@ -154,6 +155,26 @@ table inet flota {
 }
 """
     return rules + (entry_nodes if ingress else "")
+
+
+def fragmentation_rules() -> str:
+    """Return rules for a network's namespace that let it fragment UDP over IPv4 from outside, despite "don't fragment".
+
+    The network's MTU is smaller than clients expect, and many never get or heed ICMP. A packet with that flag may have
+    any ID, often always 0, and reassembly would then join pieces of different datagrams. The new ID is random rather
+    than counted, because a packet with segmentation offload uses a run of IDs.
+
+    Linux 7 lets only an ingress chain clear the flag. Older kernels remove the chain together with `out0`.
+    """
+    return f"""{_FRAGMENTS} {{}}
+delete {_FRAGMENTS}
+{_FRAGMENTS} {{
+    chain fragmentable {{
+        type filter hook ingress device "out0" priority filter; policy accept;
+        ip protocol udp ip length > 576 ip frag-off 0x4000 ip id set meta random ip frag-off set 0
+    }}
+}}
+"""
 
 
 def inner_rules(near: str, near_ipv6: str = "") -> str:

@@ -96,7 +96,8 @@ class SourceGuard:
         """Load missing and outdated rules, and remove those of former ports. Raises KernelRefused."""
         tables = libnftables.load("list tables")
         listing = libnftables.load("list chains netdev") if "table netdev flota\n" in tables else ""
-        self._chains = set(re.findall(r"^\tchain (\S+) ", listing, re.MULTILINE))
+        own_table = listing.partition("table netdev flota {")[2].partition("\n}")[0]
+        self._chains = set(re.findall(r"^\tchain (\S+) ", own_table, re.MULTILINE))
         routing = [] if network.spec.ingress else list(_router_rules(network))
         for name, one in self._ports.items():
             if name not in self._chains or (one.is_router and routing != self._routing):
