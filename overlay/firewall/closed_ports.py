@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cache
+from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
 from flota.overlay.firewall.dropping_chains import MAY_ACCEPT, NO_EFFECT, Json, matches, without_verdict_map
@@ -157,9 +158,31 @@ def _matching_ports(match: Json, packet: Packet, elements: Callable[[str], list[
     if payload.get("field") == "dport" and match["op"] in ("==", "!="):
         named = _named_ports(match["right"], elements)
         return ALL_PORTS - named if match["op"] == "!=" else named
+    if payload.get("field") == "daddr" and packet.get("daddr") and match["op"] in ("==", "!="):
+        is_named = _names_address(match["right"], packet["daddr"], elements)
+        return ALL_PORTS if is_named == (match["op"] == "==") else NO_PORTS
+    if match["left"].get("meta", {}).get("key") in ("skuid", "skgid"):
+        # No program of the node owns a client's first packet, so even a negated match fails.
+        return NO_PORTS if packet["oifname"] else None
     if (is_match := matches(match, packet)) is None:
         return None
     return ALL_PORTS if is_match else NO_PORTS
+
+
+def _names_address(value: Any, address: str, elements: Callable[[str], list[Any]]) -> bool:
+    """An unknown form names no address."""
+    match value:
+        case {"prefix": {"addr": first, "len": length}}:
+            return ip_address(address) in ip_network((first, length), strict=False)
+        case {"range": [first, last]}:
+            return int(ip_address(first)) <= int(ip_address(address)) <= int(ip_address(last))
+        case {"set": inner} | {"elem": {"val": inner}}:
+            return _names_address(inner, address, elements)
+        case str() if value.startswith("@"):
+            return _names_address(elements(value[1:]), address, elements)
+        case list():
+            return any(_names_address(element, address, elements) for element in value)
+    return bool(value == address)
 
 
 def _named_ports(value: Any, elements: Callable[[str], list[Any]]) -> PortSet:

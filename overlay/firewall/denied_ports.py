@@ -3,7 +3,8 @@
 For each protocol and IP version, this module imagines the first packet of a client, and has closed_ports.py evaluate
 every foreign chain for it. That answers three questions:
 
-1. Which ports does each input chain close for a client that no rule names? A report names that chain.
+1. Which ports does each input chain close for a client that no rule names? A report names that chain. A chain for
+   outgoing packets counts too if it drops the packet's copy (admission.py).
 2. Which ports are closed for every client, on every outer interface? The others admit some clients.
 3. Which ports do the forward chains close? Those stay closed even if they bypass the input chains.
 
@@ -18,6 +19,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from flota.overlay.addresses import UPLINK_PREFIX, version_of
+from flota.overlay.firewall.admission import NFTABLES_COPIES, makes_copies
 from flota.overlay.firewall.closed_ports import Chains, Packet, closed_ports, iptables_chains, nftables_chains
 from flota.overlay.firewall.dropping_chains import Json
 from flota.overlay.firewall.port_set import NO_PORTS, PortSet, intersection, union
@@ -33,12 +35,14 @@ _MAX_OTHER_INTERFACES = 4
 _INNER = (UPLINK_PREFIX, "docker", "br-")
 # The chains that hold the rules of `ufw allow` and `ufw deny`, by IP version.
 _UFW_RULES = {4: "ufw-user-input", 6: "ufw6-user-input"}
+# What a postrouting chain must accept: the copies, and the clients' packets on their way to the tasks.
+_FROM_CLIENTS = f'oifname {{ lo, "{UPLINK_PREFIX}*" }} fib saddr type != local'
 # The value of `only_ip_version` for a port that is closed in each of the node's IP versions.
 _EVERY_VERSION = 0
 
 
 class Denial(NamedTuple):
-    """The ports of one protocol that one input chain denies."""
+    """The ports of one protocol that one chain denies."""
 
     # The fields that all reported ranges share.
     common: BypassedPorts
@@ -62,6 +66,7 @@ class _Origin(NamedTuple):
 
     firewall: str
     place: str
+    is_outgoing: bool = False
 
 
 @dataclass(frozen=True)
@@ -80,7 +85,9 @@ def denied_ports(iptables: Mapping[str, str], interface: str) -> list[Denial]:
     """
     outer = _outer_addresses()
     other_interfaces = sorted(set(outer.values()) - {interface})[:_MAX_OTHER_INTERFACES]
-    firewalls = {version: _Firewalls(iptables, version) for version in sorted({4, *map(version_of, outer)})}
+    # Clients connect to these addresses.
+    own = [address for address, holder in outer.items() if holder == interface]
+    firewalls = {version: _Firewalls(iptables, version, own) for version in sorted({4, *map(version_of, outer)})}
     addresses = ipv4_addresses(interface)
     denials: list[Denial] = []
     for protocol, name in ((TCP, "tcp"), (UDP, "udp")):
@@ -119,7 +126,7 @@ def _merged(versions: Collection[_Closed], among: PortSet) -> _Closed:
 def _denials(closed: _Closed, common: BypassedPorts) -> Iterator[Denial]:
     for origin in sorted(closed.by_origin):
         if ports := closed.by_origin[origin]:
-            with_origin = BypassedPorts(firewall=origin.firewall, place=origin.place)
+            with_origin = BypassedPorts(firewall=origin.firewall, place=origin.place, is_outgoing=origin.is_outgoing)
             with_origin.MergeFrom(common)
             yield Denial(with_origin, ports, closed.to_everyone, closed.when_forwarded)
 
@@ -145,24 +152,28 @@ def ipv4_addresses(interface: str) -> list[str]:
 class _Firewalls:
     """The node's firewalls for one IP version."""
 
-    def __init__(self, iptables: Mapping[str, str], version: int) -> None:
+    def __init__(self, iptables: Mapping[str, str], version: int, addresses: Sequence[str]) -> None:
         family = "ip" if version == 4 else "ip6"
         self._version = version
         self._iptables = {program: text for program, text in iptables.items() if program.startswith(f"{family}tables")}
         self._chains = [item["chain"] for item in libnftables.listed("chains") if _is_foreign_chain(item, family)]
+        self._outgoing = [chain for chain in self._chains if self._may_drop_copies(chain)]
+        if self._outgoing and not makes_copies():
+            self._outgoing = []
+        self._address = next((address for address in addresses if version_of(address) == version), "")
         # The kernel lists each chain and set only once, for all packets.
         self._listed = cache(_listed)
 
     def evaluate(self, protocol: str, interface: str, other_interfaces: Sequence[str]) -> _Closed:
         """Answer the three questions."""
         packet = self._first_packet(protocol, interface)
-        by_origin = self._closed_at("input", packet)
+        by_origin = self._not_admitted(packet)
         if not any(by_origin.values()):
             return _Closed({}, NO_PORTS, NO_PORTS)
         of_any_client = [
             self._first_packet(protocol, one) | {"client": "any"} for one in (interface, *other_interfaces)
         ]
-        to_everyone = intersection(union(self._closed_at("input", one).values()) for one in of_any_client)
+        to_everyone = intersection(union(self._not_admitted(one).values()) for one in of_any_client)
         to_a_task = packet | {"status": "dnat", "oifname": f"{UPLINK_PREFIX}0"}
         when_forwarded = union(self._closed_at("forward", to_a_task).values())
         return _Closed(by_origin, to_everyone, when_forwarded)
@@ -180,6 +191,32 @@ class _Firewalls:
             "state": "new",
             "status": "none",
         }
+
+    def _may_drop_copies(self, chain: Json) -> bool:
+        """NAT chains skip untracked packets, and iptables' filter table has flota's exception.
+
+        iptables' POSTROUTING is left out too, because iptables could not read its table with `_FROM_CLIENTS`.
+        """
+        if chain["family"] != "inet":
+            is_listed = any(program.endswith("-nft") for program in self._iptables)
+            place = chain["table"], chain["name"]
+            if place == ("mangle", "POSTROUTING") or (place == ("filter", "OUTPUT") and is_listed):
+                return False
+        return chain.get("hook") in ("output", "postrouting") and chain["type"] != "nat"
+
+    def _not_admitted(self, packet: Packet) -> dict[_Origin, PortSet]:
+        """Return the ports for which each chain drops the packet or its copy."""
+        found = self._closed_at("input", packet)
+        copied = {**packet, "iifname": "", "iif": "", "oifname": "lo", "oif": "lo", "state": "untracked"}
+        copied["daddr"] = self._address
+        for chain in self._outgoing:
+            family, table, name = chain["family"], chain["table"], chain["name"]
+            chains = nftables_chains(partial(self._listed, family, table), copied)
+            # The match is part of the place, so that a manager of 0.11.0 also prints a rule that admits only clients.
+            match = NFTABLES_COPIES if chain["hook"] == "output" else _FROM_CLIENTS
+            origin = _Origin("nftables", f"{family} {table} {name} {match}", is_outgoing=True)
+            found[origin] = closed_ports(chains, name, chain.get("policy", "accept"))
+        return found
 
     def _closed_at(self, hook: str, packet: Packet) -> dict[_Origin, PortSet]:
         """Return the ports that each chain at this hook closes for the packet."""
@@ -228,7 +265,7 @@ def _listed(family: str, table: str, kind: str, name: str) -> Sequence[Json]:
 
 
 def _is_foreign_chain(item: Json, family: str) -> bool:
-    """Whether the item is a chain for this family's packets that belongs to neither flota nor iptables."""
+    """Whether the item is a chain for this family's packets that is neither flota's nor iptables' INPUT or FORWARD."""
     chain = item.get("chain", {})
     if chain.get("family") not in (family, "inet") or chain["table"].startswith("flota"):
         return False

@@ -13,6 +13,9 @@ While the node has tunnels to other nodes, a second chain in INPUT accepts tunne
 administrator's rules for the other nodes' addresses do not match that traffic, and a machine behind a router has no
 such rules.
 
+A third chain in OUTPUT accepts the copies of admitted packets (admission.py), so that a rule against outgoing
+connections to a port does not close the published port with that number.
+
 Blocks, for seconds if firewalld is busy. Call it in the node's namespace, on a thread that nothing else waits for.
 """
 
@@ -33,6 +36,7 @@ from flota.base.processes import blocking_programs
 from flota.overlay.addresses import UPLINK_PREFIX
 from flota.overlay.desired.tunnel_keys import PORTS
 from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall.admission import IPTABLES_COPIES
 from flota.overlay.firewall.denied_ports import Denial, denied_ports, ipv4_addresses
 from flota.overlay.firewall.dropping_chains import dropping_chains, is_unmanaged_forward_chain
 from flota.overlay.firewall.rules import TRANSFER_PORTS, WAN_PREFIX
@@ -45,6 +49,7 @@ _REFUSAL_TTL = 150.0
 
 CHAIN = "FLOTA-FORWARD"
 _INPUT_CHAIN = "FLOTA-INPUT"
+_OUTPUT_CHAIN = "FLOTA-OUTPUT"
 # Chains for the administrator's own rules. flota's chain comes after them.
 _THEIRS = ("DOCKER-USER", "ufw-before-forward", "ufw6-before-forward", "ufw-before-input", "ufw6-before-input")
 # Matches Docker's bridges. Traffic to them is left to Docker's own chain.
@@ -81,7 +86,14 @@ def rules_to_add(listing: str) -> str:
 
 def rules_to_remove(listing: str) -> str:
     """Return the commands that remove flota's exceptions, or "" if there are none. Pure."""
-    return _to_remove(listing, "FORWARD", CHAIN) + _to_remove(listing, "INPUT", _INPUT_CHAIN)
+    chains = {"FORWARD": CHAIN, "INPUT": _INPUT_CHAIN, "OUTPUT": _OUTPUT_CHAIN}
+    return "".join(_to_remove(listing, hook, chain) for hook, chain in chains.items())
+
+
+def copy_rules(listing: str) -> str:
+    """Like `rules_to_add`, for the copies of admitted packets. Their exception precedes all other rules. Pure."""
+    wanted = [f"-A {_OUTPUT_CHAIN} {IPTABLES_COPIES} -j ACCEPT"]
+    return _to_add(listing, "OUTPUT", _OUTPUT_CHAIN, wanted, stays_first=True)
 
 
 def tunnel_rules(listing: str, vxlan_port: int) -> str:
@@ -100,7 +112,7 @@ def has_tunnels() -> bool:
     return any(name.startswith(WAN_PREFIX) for _, name in socket.if_nameindex())
 
 
-def _to_add(listing: str, hook: str, chain: str, wanted: list[str]) -> str:
+def _to_add(listing: str, hook: str, chain: str, wanted: list[str], *, stays_first: bool = False) -> str:
     lines, jump = listing.splitlines(), f"-A {hook} -j {chain}"
     existing = [line for line in lines if line.startswith(f"-A {hook} ")]
     others = [line for line in existing if line != jump]
@@ -108,8 +120,9 @@ def _to_add(listing: str, hook: str, chain: str, wanted: list[str]) -> str:
         return ""
     theirs = (f"-A {hook} -j {name}" for name in _THEIRS)
     before = max((others.index(line) + 1 for line in theirs if line in others), default=0)
-    is_after = existing.count(jump) == 1 and existing.index(jump) >= before
-    if is_after and [line for line in lines if line.startswith(f"-A {chain} ")] == wanted:
+    latest = before if stays_first else len(others)
+    is_in_place = existing.count(jump) == 1 and before <= existing.index(jump) <= latest
+    if is_in_place and [line for line in lines if line.startswith(f"-A {chain} ")] == wanted:
         return ""
     gone = [f"-D {hook} -j {chain}"] * existing.count(jump)
     return _restored([f":{chain} - [0:0]", *gone, *wanted, f"-I {hook} {before + 1} -j {chain}"])
@@ -190,6 +203,7 @@ class FirewallExceptions:
 
     def _add(self, place: Tables, listing: str) -> None:
         self._restore(place, rules_to_add(listing))
+        self._restore(place, copy_rules(listing))
         self._restore(place, tunnel_rules(listing, self._vxlan_port() if has_tunnels() else 0))
 
     def end(self) -> None:

@@ -82,6 +82,9 @@ def closed_and_bypassed(
                 span = PortSet.span(first[1], first[1] + length - 1)
                 by_container[container] = by_container.get(container, NO_PORTS) | span
         closed += denial.reported(ALL_PORTS - union(by_container.values()))
+        if denial.common.is_outgoing:
+            # Such a chain is not meant for clients, and a port that bypasses the firewall has no copies.
+            continue
         for container, ports in by_container.items():
             bypassed += denial.reported(ports - denial.closed_when_forwarded, container)
     return closed[:MAX_BYPASSED_RANGES], bypassed[:MAX_BYPASSED_RANGES]

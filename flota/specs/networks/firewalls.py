@@ -79,6 +79,9 @@ class DeniedPorts(NamedTuple):
 
 def _state(report: BypassedPorts) -> str:
     version = f"IPv{report.only_ip_version} " if report.only_ip_version else ""
+    if report.is_outgoing:
+        clients = f" to {version}clients" if version else ""
+        return f"is closed{clients} by a rule for outgoing packets, which also sees a client's first packet"
     if report.admits_some:
         return f"answers only the {version}clients that the firewall names"
     if report.only_ip_version == 6:

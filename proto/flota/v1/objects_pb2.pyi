@@ -460,6 +460,7 @@ class BypassedPorts(_message.Message):
     ADMITS_SOME_FIELD_NUMBER: _builtins.int
     CONTAINER_FIELD_NUMBER: _builtins.int
     ONLY_IP_VERSION_FIELD_NUMBER: _builtins.int
+    IS_OUTGOING_FIELD_NUMBER: _builtins.int
     firewall: _builtins.str
     """ufw, firewalld, iptables or nftables."""
     protocol: _types_pb2.PortConfig.Protocol.ValueType
@@ -470,7 +471,7 @@ class BypassedPorts(_message.Message):
     """The interface for which the rules were evaluated; empty if the machine has no route."""
     place: _builtins.str
     """Where a rule would open the ports: firewalld's zone, nftables' "FAMILY TABLE CHAIN", or the iptables program.
-    For ufw, it is set only if a rule of the user denies the ports.
+    For ufw, it is set only if a rule of the user denies the ports. With `is_outgoing`, the rule's first matches follow.
     """
     admits_some: _builtins.bool
     """A rule may admit clients by their address, or on another interface."""
@@ -478,6 +479,8 @@ class BypassedPorts(_message.Message):
     """The standalone container of an earlier release that publishes the ports."""
     only_ip_version: _builtins.int
     """4 or 6 if the machine has both IP versions, and denies the ports only to clients of this one."""
+    is_outgoing: _builtins.bool
+    """The chain filters outgoing packets, and drops the copy that the node makes of an admitted first packet."""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The first few IPv4 addresses of that interface."""
@@ -495,10 +498,11 @@ class BypassedPorts(_message.Message):
         admits_some: _builtins.bool = ...,
         container: _builtins.str = ...,
         only_ip_version: _builtins.int = ...,
+        is_outgoing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "admits_some", b"admits_some", "container", b"container", "firewall", b"firewall", "first", b"first", "interface", b"interface", "last", b"last", "only_ip_version", b"only_ip_version", "place", b"place", "protocol", b"protocol"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "admits_some", b"admits_some", "container", b"container", "firewall", b"firewall", "first", b"first", "interface", b"interface", "is_outgoing", b"is_outgoing", "last", b"last", "only_ip_version", b"only_ip_version", "place", b"place", "protocol", b"protocol"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
