@@ -225,7 +225,7 @@ def test_a_large_answer_arrives_whole_through_a_node_without_a_task(cluster: Ing
     assert cluster.outside(READ.format(address=cluster.a.address)) == [str(4 << 20)]
 
 
-# A client that forbids fragmentation. It learns the path MTU, and gets a response to a packet of that size.
+# A client that forbids fragmentation. It prints its path MTU, first and once a packet of that size is answered.
 DISCOVER = """
 import socket
 DISCOVER, DO, MTU, HEADERS = 10, 2, 14, 28
@@ -234,18 +234,17 @@ u.setsockopt(socket.IPPROTO_IP, DISCOVER, DO)
 first = mtu = u.getsockopt(socket.IPPROTO_IP, MTU)
 for _ in range(30):
     try:
-        u.send(bytes(mtu - HEADERS)); u.recv(99); break
+        u.send(bytes(mtu - HEADERS)); u.recv(99); print(first, mtu); break
     except OSError:
         mtu = u.getsockopt(socket.IPPROTO_IP, MTU)
-print(first, mtu)
 """
 
 
-def test_path_mtu_discovery_works_through_published_ports(cluster: IngressNodes) -> None:
+def test_a_client_keeps_its_own_mtu_through_published_ports(cluster: IngressNodes) -> None:
     """VXLAN takes 50 of 1500 bytes. Neither the task's node nor another node may be an MTU black hole."""
     cluster.start(WEBS[0], cluster.b)
     for node in (cluster.a, cluster.b):
-        assert cluster.outside(DISCOVER.format(address=node.address)) == ["1500 1450"], node.name
+        assert cluster.outside(DISCOVER.format(address=node.address)) == ["1500 1500"], node.name
 
 
 def test_one_source_port_can_connect_through_several_nodes_at_once(cluster: IngressNodes) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.overlay.firewall.foreign_firewalls import rules_to_add, rules_to_remove, tunnel_rules
+from flota.overlay.firewall.foreign_firewalls import copy_rules, rules_to_add, rules_to_remove, tunnel_rules
 
 OPEN = "-P INPUT DROP\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"
 CLOSED = OPEN.replace("FORWARD ACCEPT", "FORWARD DROP")
@@ -80,3 +80,11 @@ def test_tunnel_traffic_is_accepted_after_the_administrators_ufw_rules() -> None
     there = "\n".join(["-N FLOTA-INPUT", ufw + "-A INPUT -j FLOTA-INPUT", *rules])
     assert tunnel_rules(there, 4790) == ""
     assert "-X FLOTA-INPUT" in lines(tunnel_rules(there, 0))
+
+
+def test_the_exception_for_copies_is_added_once_and_returns_to_the_first_place() -> None:
+    assert copy_rules(OPEN) == ""
+    rule, jump = "-A OUTPUT -p tcp -m tcp --dport 25 -j REJECT\n", "-A OUTPUT -j FLOTA-OUTPUT\n"
+    [exception] = [line for line in lines(copy_rules(OPEN + rule)) if line.startswith("-A")]
+    assert copy_rules(f"{OPEN}{jump}{rule}{exception}") == ""
+    assert "-I OUTPUT 1 -j FLOTA-OUTPUT" in lines(copy_rules(f"{OPEN}{rule}{jump}{exception}"))

@@ -145,7 +145,7 @@ async def test_only_a_firewall_that_admits_no_client_is_found(testbed):
 
 @in_testbed
 async def test_known_firewalls_get_exceptions_while_there_are_networks_and_others_are_reported(testbed, monkeypatch):
-    listing, changes, error = "-P FORWARD DROP\n-P INPUT DROP\n", [], "locked"
+    listing, changes, error = "-P FORWARD DROP\n-P INPUT DROP\n-P OUTPUT ACCEPT\n", [], "locked"
 
     def run(command, input, timeout):
         if command[1] == "-S":

@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from flota.overlay.firewall.foreign_firewalls import copy_rules
 from flota.specs.networks.firewalls import closed, tcp_port
 from flota.v1.objects_pb2 import FirewallExemptions, Node
 from tests.unit.overlay.testbed import INGRESS, OUTSIDE, OUTSIDE6, REFUSED, in_testbed, port, service, task
@@ -82,6 +83,8 @@ async def test_an_outgoing_rule_of_iptables_blocks_the_node_but_closes_no_publis
             assert outside.is_dropped(own, 26)
             assert (node.reaches(other, 25), node.reaches(own, 27)) == (REFUSED, REFUSED)
     assert not denials(node)
+    # Otherwise each check would rewrite the chain, and cause another check.
+    assert not any(copy_rules(shell(node, f"{name}-{backend} -S")) for name in ("iptables", "ip6tables"))
 
     # A container on the host's network may set a mark.
     marked = node.socket()

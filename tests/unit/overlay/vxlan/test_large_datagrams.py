@@ -3,6 +3,7 @@
 import asyncio
 import socket
 
+import pytest
 from structlog.testing import capture_logs
 
 from flota.overlay.firewall import rules
@@ -57,6 +58,19 @@ async def test_large_datagrams_pass_in_both_modes_through_each_node_and_a_firewa
         assert is_echoed(testbed, near, server)
         assert is_echoed(testbed, far, server)
         assert is_echoed(testbed, near, in_host_mode, 9090)
+
+
+@in_testbed
+async def test_an_ipv6_client_loses_a_large_datagram_and_learns_the_mtu(testbed):
+    node = await testbed.node(INGRESS, WEB)
+    server, client = await serving(node), testbed.outside.dial("2001:db8::1", 8080, socket.SOCK_DGRAM)
+    # The MTU is 1450, and the headers take 48 bytes.
+    client.send(bytes(1403))
+    with pytest.raises(OSError, match="too long"):
+        client.recv(1)
+    for size in (1402, 1403):
+        client.send(bytes(size))
+        assert len(server.recv(LARGE)) == size
 
 
 @in_testbed
