@@ -23,7 +23,7 @@ GATE = "flota-gate"
 # The table of ingress/allow_lists.py.
 ALLOW_LISTS = "flota-allow"
 SEGMENT_SIZES = "table bridge flota-mss"
-_FRAGMENTS = "table netdev flota-fragments"
+_FRAGMENTS = "flota-fragments"
 # The values of `meta priority` for the stages of a connection's first packet (admission.py).
 SELECTED, HELD, ADMITTED = "f107:3", "f107:1", "f107:2"
 PRECEDE_DOCKER = "add element inet flota before_docker { ipv4 : goto to_ports, ipv6 : goto to_ports }\n"
@@ -166,9 +166,9 @@ def fragmentation_rules() -> str:
 
     Linux 7 lets only an ingress chain clear the flag. Older kernels remove the chain together with `out0`.
     """
-    return f"""{_FRAGMENTS} {{}}
-delete {_FRAGMENTS}
-{_FRAGMENTS} {{
+    return f"""table netdev {_FRAGMENTS} {{}}
+delete table netdev {_FRAGMENTS}
+table netdev {_FRAGMENTS} {{
     chain fragmentable {{
         type filter hook ingress device "out0" priority filter; policy accept;
         ip protocol udp ip length > 576 ip frag-off 0x4000 ip id set meta random ip frag-off set 0
