@@ -7,7 +7,6 @@ import os
 import sys
 import time
 from typing import NamedTuple
-lazy from importlib.metadata import version as version_of
 
 import click
 
@@ -19,6 +18,7 @@ from flota.terminal.failures import discard_output, report
 from flota.terminal.output import repeats
 from flota.terminal.output.closed_streams import ignoring_closed_pipes, open_missing_streams
 from flota.terminal.output.screen import guarded
+lazy from flota.base.own_version import release
 
 
 class Settings(NamedTuple):
@@ -122,7 +122,7 @@ def root(ctx: click.Context, host: str | None, context: str | None, consistency:
     began_at = ctx.ensure_object(Settings).began_at
     ctx.obj = Settings(host or "", context or "", "stale" if consistency == "stale" else "", began_at)
     if version:
-        click.echo(f"flota version {version_of('flota')}")
+        click.echo(f"flota version {release()}")
     elif ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
 

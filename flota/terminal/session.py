@@ -13,6 +13,7 @@ from flota.client.names import explained
 from flota.client.session import Session, connect
 from flota.terminal.output import repeats
 from flota.terminal.output.screen import echo
+from flota.terminal.protobuf_import import import_protobuf
 lazy from flota.client.blocking_session import DirectSession
 lazy from flota.specs.findings import Finding, Severity
 
@@ -41,6 +42,7 @@ def with_session[**P](
 
     @functools.wraps(function)
     def callback(*args: P.args, **kwargs: P.kwargs) -> None:
+        import_protobuf()
         settings = click.get_current_context().find_root().obj
         target = target_of(settings.host, settings.context)
 
@@ -63,6 +65,7 @@ def reads[**P](function: Callable[Concatenate[Session, P], Coroutine[Any, Any, N
 
     @functools.wraps(function)
     def callback(*args: P.args, **kwargs: P.kwargs) -> None:
+        import_protobuf()
         settings = click.get_current_context().find_root().obj
         target = target_of(settings.host, settings.context)
         given = sum(len(value) for value in kwargs.values() if isinstance(value, tuple))

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
 
-from flota.base.files.format_versions import release
+from flota.base.own_version import release
 from flota.manager.clocks.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.store.schema import word_of

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import google.protobuf
 
-from flota.base.files.format_versions import release
+from flota.base.own_version import release
 from flota.manager.raft import membership
 from flota.manager.raft.core import ProposalRefused, Raft
 from flota.manager.raft.interface import StateMachine

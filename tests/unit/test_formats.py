@@ -15,7 +15,8 @@ import pytest
 
 from flota.admin.take_over.journal import Journal as TakeOverJournal
 from flota.admin.take_over.journal import Journals
-from flota.base.files.format_versions import Unreadable, parse_message, release
+from flota.base.files.format_versions import Unreadable, parse_message
+from flota.base.own_version import release
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import SegmentWriter, decode_record, encode_record, read_segment

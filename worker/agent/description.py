@@ -9,8 +9,8 @@ from functools import cache
 from pathlib import Path
 
 from flota.base import conditions
-from flota.base.files.format_versions import release
 from flota.base.notifier import Notifier
+from flota.base.own_version import release
 from flota.base.processes.memory_budgets import total_memory
 from flota.rpc.auth import x509_facts
 from flota.rpc.auth.identity import Identity

@@ -8,8 +8,8 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from flota.base.files.format_versions import release
 from flota.base.metrics.metric_aliases import MetricAliases
+from flota.base.own_version import release
 from flota.rpc.auth.identity import Identity
 from flota.worker.metrics import START
 

@@ -1,13 +1,13 @@
 """`flota doctor`."""
 
 import datetime
-from importlib.metadata import version as version_of
 from pathlib import Path
 lazy import asyncio
 
 import click
 lazy import grpc
 
+from flota.base.own_version import release
 from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
 from flota.client.connection.daemon_advice import how_to_start
@@ -62,7 +62,7 @@ async def _findings(session: Session) -> list[CheckResult]:
         return [*await asyncio.to_thread(_machine, here), *own]
     here.state = Path(info.state_directory or here.state)
     here.in_swarm = info.state not in (InfoResponse.STATE_INACTIVE, InfoResponse.STATE_ERROR)
-    own += swarm.node(info, version_of("flota"))
+    own += swarm.node(info, release())
     if info.state in (InfoResponse.STATE_ACTIVE, InfoResponse.STATE_INACTIVE):
         own += await network_checks.local_networks(session)
     if here.in_swarm:

@@ -1,7 +1,6 @@
 """`flota info` and `flota version`."""
 
 import platform
-from importlib.metadata import version as version_of
 from typing import Any
 lazy import asyncio
 lazy import ssl
@@ -9,6 +8,7 @@ lazy import ssl
 import click
 lazy import grpc
 
+from flota.base.own_version import release
 from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.client.errors import ClientError
@@ -27,7 +27,7 @@ lazy from flota.v1.types_pb2 import NodeRole
 
 def _client() -> dict[str, str]:
     return {
-        "Version": version_of("flota"),
+        "Version": release(),
         "PythonVersion": platform.python_version(),
         "OpenSSLVersion": ssl.OPENSSL_VERSION.split()[1],
         "Os": platform.system().lower(),
@@ -162,7 +162,7 @@ async def _cluster_shape(session: Session) -> dict[str, Any]:
 def _lines(shape: dict[str, Any]) -> Lines:
     lines, swarm = Lines(width=0), shape["Swarm"]
     lines.title("Client")
-    lines.field("Version", version_of("flota"), 1)
+    lines.field("Version", release(), 1)
     lines.title("Server")
     if shape["Images"] is not None:
         lines.field("Containers", shape["ContainersRunning"], 1)

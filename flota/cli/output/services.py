@@ -38,7 +38,7 @@ def print_services(
 
 def _runs(service: Service) -> dict[str, str]:
     status = service.schedule_status
-    last = last_result(status)
+    last = last_result(status) if status.history else None
     return {
         "NextRun": scheduled_time_text(status.next_at) if status.HasField("next_at") else "",
         "LastResult": result_text(last) if last is not None else "",

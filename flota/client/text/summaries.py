@@ -7,9 +7,9 @@ from flota.specs.defaults import mode_of
 from flota.specs.services.service_tasks import awaits_restart
 from flota.specs.task_states import slot_name
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import PortConfig
 lazy from flota.specs.docker_api.values import word
+lazy from flota.v1.tasks_pb2 import TaskStats
 
 
 def display_name(task: Task, no_resolve: bool = False) -> str:

@@ -5,7 +5,6 @@ Decides whether a task is outdated, and which slots have a terminated task that 
 
 from collections.abc import Collection
 
-from flota.specs.constraints import placement_selects
 from flota.specs.messages.diagnostics import Diagnostic, quoting
 from flota.specs.messages.status_phrases import diagnostic_of_status
 from flota.specs.rollout.lifecycle import is_desired_to_run
@@ -46,7 +45,12 @@ def is_outdated(service: Service, task: Task, node: Node | None) -> bool:
     if not task.node_id and task.spec.placement != placement:
         # The scheduler would place the task according to its old placement spec.
         return True
-    return is_another(task.spec, wanted) or not (node is None or placement_selects(service.spec, node))
+    if is_another(task.spec, wanted):
+        return True
+    # Imported lazily: the commands that list or scale services do not need it.
+    from flota.specs.constraints import placement_selects
+
+    return not (node is None or placement_selects(service.spec, node))
 
 
 def takes_configs(service: Service, task: Task) -> bool:

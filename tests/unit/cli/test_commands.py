@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 
-from flota.base.files.format_versions import release
+from flota.base.own_version import release
 from flota.cli.groups import Command, Group
 from flota.cli.main import main, root
 from tests.unit.cli.commands import ALL

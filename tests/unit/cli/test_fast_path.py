@@ -61,6 +61,14 @@ def test_read_commands_import_neither_grpc_nor_asyncio(filled: Daemon) -> None:
     assert loaded(code, "grpc", "asyncio").endswith("\n[]\n")
 
 
+@pytest.mark.parametrize("command", ["version", "service ls", "service scale -d site=2"])
+def test_short_commands_import_no_large_module_that_they_do_not_use(filled: Daemon, command: str) -> None:
+    code = f"from flota.cli.main import main\nassert not main({command.split()})"
+    code += "\nassert (sys.get_lazy_imports(), sys.get_lazy_imports_filter()) == ('normal', None)"
+    unused = ("google.protobuf.internal.python_message", "email.message", "flota.specs.constraints")
+    assert loaded(code, *unused).endswith("\n[]\n")
+
+
 def test_a_deploy_imports_nothing_for_imports_of_volumes(swarm: Daemon, flota: Flota, tmp_path):
     (file := tmp_path / "compose.yml").write_text("services: {web: {image: busybox}}")
     code = f"from flota.cli.main import main\nassert not main(['stack', 'deploy', '-d', '-c', '{file}', 'shop'])"

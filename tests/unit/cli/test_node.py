@@ -3,7 +3,7 @@
 import copy
 import json
 
-from flota.base.files.format_versions import release
+from flota.base.own_version import release
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon

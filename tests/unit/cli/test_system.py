@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.base.files.format_versions import release
+from flota.base.own_version import release
 from flota.v1.local_pb2 import InfoResponse
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon

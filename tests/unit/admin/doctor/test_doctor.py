@@ -12,7 +12,7 @@ import pytest
 from flota.admin.doctor import machine, swarm
 from flota.admin.doctor.machine import Machine
 from flota.admin.doctor.result import CheckResult
-from flota.base.files.format_versions import release
+from flota.base.own_version import release
 from flota.manager.cluster.bootstrap import first_identity
 from flota.terminal.output import colours
 from tests.unit.cli.conftest import Flota, on_terminal

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from flota.base.files.format_versions import release
+from flota.base.own_version import release
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.control_pb2 import UpdateClusterRequest
 from flota.v1.objects_pb2 import Node
