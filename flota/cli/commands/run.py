@@ -61,8 +61,7 @@ async def run(
 ) -> None:
     """Run a command once in a new task with a service's image, variables, secrets and networks.
 
-    This also works if the service is crashing, asleep or stopped. The exit status is the command's, or 1 if it
-    leaves files where a volume of the service is not mounted.
+    This also works if the service is crashing, asleep or stopped. The exit status is the command's.
 
     With --volumes, SERVICE.SLOT names one replica that does not work. The command runs in its place, on its volumes,
     and the replica starts again afterwards.
