@@ -4,10 +4,11 @@ import asyncio
 import ssl
 import sys
 
-from aioquic.asyncio import QuicConnectionProtocol, connect
+from aioquic.asyncio import QuicConnectionProtocol
 from aioquic.h3.connection import H3_ALPN, H3Connection
 from aioquic.h3.events import DataReceived
 from aioquic.quic.configuration import QuicConfiguration
+from aioquic.quic.connection import QuicConnection
 
 
 class Client(QuicConnectionProtocol):
@@ -38,10 +39,13 @@ async def main(host, address, port, size):
     configuration = QuicConfiguration(
         alpn_protocols=H3_ALPN, server_name=host, verify_mode=ssl.CERT_NONE, max_datagram_size=int(size)
     )
-    async with (
-        asyncio.timeout(20),
-        connect(address, int(port), configuration=configuration, create_protocol=Client) as client,
-    ):
+    # aioquic's own `connect` would begin with small datagrams, and probe for larger ones.
+    connection = QuicConnection(configuration=configuration)
+    loop = asyncio.get_running_loop()
+    _, client = await loop.create_datagram_endpoint(lambda: Client(connection), local_addr=("0.0.0.0", 0))
+    async with asyncio.timeout(20):
+        client.connect((address, int(port)))
+        await client.wait_connected()
         sys.stdout.buffer.write(await client.post(host, sys.stdin.buffer.read()))
 
 
