@@ -6,14 +6,16 @@ between, so the server sees the client task's own address. Connections to an add
 once, except during a planned change: then the SYN is dropped, and the client repeats it. Established connections bypass
 the rules, so a stopping task is first removed from the rules and then finishes its open connections.
 
-A service with many tasks has a named nftables map, called a row here. Updates send only the row's changed elements.
-Otherwise every task's namespace on the network would reload the whole list whenever one backend changes. A small
-backend list is part of the rule itself.
+Every task's namespace has the rules of all services on its networks, so an update sends little more than what changed.
+A service with few tasks has a rule for each. The first of n rules takes every n-th connection and leaves the others to
+the rest, so a new task only needs a new first rule. A service with many tasks has one rule and a named nftables map,
+called a row here, of which updates send only the changed elements.
 """
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from enum import Enum, auto
+from functools import lru_cache
 from itertools import zip_longest
 from random import Random
 from typing import NamedTuple
@@ -38,7 +40,7 @@ MAX_HELD_RATE = 1000
 # The name prefixes of chains and maps. The virtual address follows the prefix.
 CHAIN, ROW = "vip_", "row_"
 # A virtual address gets a named map at this many backends, and keeps it if their number falls.
-_MIN_BACKENDS_FOR_MAP = 50
+_MIN_BACKENDS_FOR_MAP = 10
 
 
 class Do(Enum):
@@ -46,10 +48,12 @@ class Do(Enum):
 
     ADD = auto()
     REMOVE = auto()
-    # The rule sends connections round robin to `tasks`, or to the first `length` entries of the named map.
-    SET_RULE = auto()
+    CLEAR_RULES = auto()
+    # A new first rule sends one of every `length` connections to a task. `tasks` has it under the number of its turn.
+    ADD_RULE = auto()
+    # The only rule sends connections round robin to the first `length` entries of the named map.
     SET_RULE_FOR_ROW = auto()
-    # The rule drops new TCP connections.
+    # The only rule drops new TCP connections.
     HOLD = auto()
     ADD_ROW = auto()
     CLEAR_ROW = auto()
@@ -157,8 +161,9 @@ def change(
             commands += _row_change(address, before, rows[address])
             if before is None or before == _UNKNOWN or len(before) != len(rows[address]):
                 commands.append(Command(Do.SET_RULE_FOR_ROW, address, length=len(rows[address])))
-        elif new[address] or address in old:
-            commands.append(Command(Do.SET_RULE, address, _places(new[address], random)))
+        else:
+            steps = _rule_change(address, old.get(address, ()), new[address])
+            commands += [choices[int(random.random() * len(choices))] for choices in steps]
     return commands, rows
 
 
@@ -194,9 +199,17 @@ def _row_change(address: str, before: tuple[str, ...] | None, after: tuple[str, 
         yield Command(Do.FILL_PLACES, address, put)
 
 
-def _places(addresses: tuple[str, ...], random: Random) -> dict[int, str]:
-    start = random.randrange(len(addresses)) if addresses else 0
-    return dict(enumerate(addresses[start:] + addresses[:start]))
+# Cached, because all tasks of a node make the same change.
+@lru_cache(maxsize=1024)
+def _rule_change(address: str, before: tuple[str, ...], after: tuple[str, ...]) -> list[list[Command]]:
+    """Return the steps that give each backend in `after` a rule. Each step is any one of its commands."""
+    fresh = [task for task in after if task not in before]
+    if len(before) + len(fresh) != len(after) or not set(before).issubset(after):
+        return [[Command(Do.CLEAR_RULES, address)], *_rule_change(address, (), after)]
+    return [
+        [Command(Do.ADD_RULE, address, {turn: task}, length) for turn in range(length)]
+        for length, task in enumerate(fresh, len(before) + 1)
+    ]
 
 
 def only_grows(old: Mapping[str, tuple[str, ...]], new: Mapping[str, tuple[str, ...]]) -> bool:

@@ -25,7 +25,7 @@ _BATCH_BEGIN, _BATCH_END = (
 )
 _NEWTABLE, _NEWCHAIN, _DELCHAIN, _NEWRULE, _DELRULE = 0, 3, 5, 6, 8  # NFT_MSG_…
 _NEWSET, _DELSET, _NEWSETELEM, _GETSETELEM, _DELSETELEM = 9, 11, 12, 13, 14
-_ANONYMOUS, _CONSTANT, _MAP, _DYNAMIC = 0x1, 0x2, 0x8, 0x20  # NFT_SET_…
+_MAP, _DYNAMIC = 0x8, 0x20  # NFT_SET_…
 PREROUTING, FORWARD, OUTPUT = 0, 2, 3  # NF_INET_…
 _OWNER = 0x2  # NFT_TABLE_F_OWNER
 _VERDICT, _FIRST, _SECOND = 0, 1, 2  # registers
@@ -35,8 +35,8 @@ _TCP = 6
 _IN_NETWORK_HEADER, _IN_TRANSPORT_HEADER = 1, 2  # NFT_PAYLOAD_…
 # Key and data types, which `nft` needs to list a set.
 _INTEGER, _TO_VERDICT = 4, 0xFFFFFF00
-# Elements per message, limited because a list attribute's length has 16 bits.
-_MAX_ELEMENTS = 1000
+# Elements per message, limited because a list attribute's length has 16 bits. The largest element has 92 bytes.
+_MAX_ELEMENTS = 700
 # The layouts of a backend map ("row") element: with only the key (a position), or with key and data (an address).
 _PLACE = struct.Struct("=HH HH HH I")
 _PLACE_OF = {4: struct.Struct("=HH HH HH I HH HH 4s"), 6: struct.Struct("=HH HH HH I HH HH 16s")}
@@ -135,8 +135,9 @@ def flush_chain(version: int, name: str) -> bytes:
     return _message(_DELRULE, version, _name(1, _TABLE), _name(2, name))
 
 
-def new_rule(version: int, chain: str, *expressions: bytes, table: str = _TABLE) -> bytes:
-    return _message(_NEWRULE, version, _name(1, table), _name(2, chain), _nest(4, *expressions), how=_CREATE | _APPEND)
+def new_rule(version: int, chain: str, *expressions: bytes, table: str = _TABLE, is_first: bool = False) -> bytes:
+    how = _CREATE if is_first else _CREATE | _APPEND
+    return _message(_NEWRULE, version, _name(1, table), _name(2, chain), _nest(4, *expressions), how=how)
 
 
 def new_address_set(version: int, name: str, to_verdicts: bool = False, *, dynamic: bool = False) -> bytes:
@@ -149,18 +150,13 @@ def new_address_set(version: int, name: str, to_verdicts: bool = False, *, dynam
     return _message(_NEWSET, version, _name(1, _TABLE), *attributes, how=_CREATE)
 
 
-def new_row(version: int, name: str, number: int = 1, length: int = 0) -> bytes:
-    """Create a backend map from positions to addresses.
-
-    If `length` is given, the map is anonymous, and a rule refers to it by `number`.
-    """
+def new_row(version: int, name: str) -> bytes:
+    """Create a backend map from positions to addresses."""
     about = _VERSIONS[version]
-    flags = _MAP | (_ANONYMOUS | _CONSTANT if length else 0)
     data = (_number(6, about.type), _number(7, about.length))
-    attributes = (_name(2, name), _number(3, flags), _number(4, _INTEGER), _number(5, 4), *data, _number(10, number))
-    size = (_nest(9, _number(1, length)),) if length else ()
+    attributes = (_name(2, name), _number(3, _MAP), _number(4, _INTEGER), _number(5, 4), *data, _number(10, 1))
     shown = _attribute(13, bytes.fromhex(about.shown))
-    return _message(_NEWSET, version, _name(1, _TABLE), *attributes, *size, shown, how=_CREATE)
+    return _message(_NEWSET, version, _name(1, _TABLE), *attributes, shown, how=_CREATE)
 
 
 def remove_set(version: int, name: str) -> bytes:
@@ -171,21 +167,17 @@ def flush_set(version: int, name: str) -> bytes:
     return _message(_DELSETELEM, version, _name(1, _TABLE), _name(2, name))
 
 
-def _elements(
-    kind: int, version: int, name: str, listed: list[bytes], how: int = 0, number: int = 0
-) -> Iterator[bytes]:
-    set_number = (_number(4, number),) if number else ()
+def _elements(kind: int, version: int, name: str, listed: list[bytes], how: int = 0) -> Iterator[bytes]:
     for batch in batched(listed, _MAX_ELEMENTS):
-        some = _nest(3, *batch)
-        yield _message(kind, version, _name(1, _TABLE), _name(2, name), *set_number, some, how=how)
+        yield _message(kind, version, _name(1, _TABLE), _name(2, name), _nest(3, *batch), how=how)
 
 
-def add_to_row(version: int, name: str, tasks: Mapping[int, str], number: int = 0) -> Iterator[bytes]:
+def add_to_row(version: int, name: str, tasks: Mapping[int, str]) -> Iterator[bytes]:
     # Pack directly, because `_nest` and `_attribute` would take five times as long.
     pack, length = _PLACE_OF[version].pack, _VERSIONS[version].length
     first, key, data = (24 + length, 1 | _NESTED), (12, 1 | _NESTED, 8, 1), (8 + length, 2 | _NESTED, 4 + length, 1)
     listed = [pack(*first, *key, place, *data, packed_address(one)) for place, one in tasks.items()]
-    return _elements(_NEWSETELEM, version, name, listed, _CREATE, number)
+    return add_elements(version, name, listed)
 
 
 def remove_from_row(version: int, name: str, places: Iterable[int]) -> Iterator[bytes]:
@@ -193,16 +185,18 @@ def remove_from_row(version: int, name: str, places: Iterable[int]) -> Iterator[
     return _elements(_DELSETELEM, version, name, listed)
 
 
-def add_address(version: int, name: str, address: str, chain: str = "") -> Iterator[bytes]:
-    """Add an address to a set, or to a verdict map with a goto to `chain`."""
-    key = _nest(1, _attribute(1, packed_address(address)))
+def address_element(address: str, chain: str = "") -> bytes:
+    """An element of a set, or of a verdict map with a goto to `chain`."""
     to_chain = (_nest(2, _nest(2, _number(1, _GOTO), _name(2, chain))),) if chain else ()
-    return _elements(_NEWSETELEM, version, name, [_nest(1, key, *to_chain)], _CREATE)
+    return _nest(1, _nest(1, _attribute(1, packed_address(address))), *to_chain)
+
+
+def add_elements(version: int, name: str, elements: list[bytes]) -> Iterator[bytes]:
+    return _elements(_NEWSETELEM, version, name, elements, _CREATE)
 
 
 def remove_address(version: int, name: str, address: str) -> Iterator[bytes]:
-    key = _nest(1, _attribute(1, packed_address(address)))
-    return _elements(_DELSETELEM, version, name, [_nest(1, key)])
+    return _elements(_DELSETELEM, version, name, [address_element(address)])
 
 
 def get_address(version: int, name: str, address: str, mask: int) -> bytes:
@@ -307,12 +301,19 @@ def to_task(version: int, address: str) -> bytes:
     return _load(_FIRST, packed_address(address)) + _translate(version)
 
 
-def in_turn(version: int, length: int, row: str, number: int = 0) -> bytes:
+def _count(length: int) -> bytes:
+    return _expression("numgen", _number(1, _FIRST), _number(2, length), _number(3, 0), _number(4, 0))
+
+
+def is_turn(turn: int, length: int) -> bytes:
+    """`numgen inc mod LENGTH == TURN`"""
+    return _count(length) + _compare(_EQUAL, struct.pack("=I", turn))
+
+
+def in_turn(version: int, length: int, row: str) -> bytes:
     """`dnat to numgen inc mod LENGTH map @ROW`"""
-    turn = _expression("numgen", _number(1, _FIRST), _number(2, length), _number(3, 0), _number(4, 0))
-    set_number = (_number(4, number),) if number else ()
-    task = _expression("lookup", _number(2, _FIRST), _number(3, _FIRST), _name(1, row), *set_number)
-    return turn + task + _translate(version)
+    task = _expression("lookup", _number(2, _FIRST), _number(3, _FIRST), _name(1, row))
+    return _count(length) + task + _translate(version)
 
 
 def drop_syn(rate: int) -> bytes:

@@ -1,6 +1,6 @@
 """Encodes the rules of desired/virtual_addresses.py as netlink messages.
 
-Each IP version has a table `flota`. Its map `services` leads from a virtual address to a chain, whose rule chooses a
+Each IP version has a table `flota`. Its map `services` leads from a virtual address to a chain, whose rules choose a
 task. Connections to an address in the set `addresses` are refused if no rule has translated them:
 
     table ip flota {
@@ -41,9 +41,8 @@ them. It records every destination, because a flow may be older than its virtual
 """
 
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import cache, lru_cache
-from itertools import count
 
 from flota.overlay.desired.virtual_addresses import CHAIN, MAX_HELD_RATE, ROW, Command, Do
 from flota.overlay.kernel import nft_messages as nft
@@ -51,10 +50,6 @@ from flota.overlay.kernel import nft_messages as nft
 _SERVICES, _ADDRESSES = "services", "addresses"
 _CALLED, _CALLED_MASK = "called", 0xFFF
 _OUTPUT, _REFUSE, _PREROUTING, _FORWARD = "output", "refuse", "prerouting", "forward"
-# The name template for a rule's anonymous map. The kernel fills in the number.
-_ANONYMOUS_ROW = "__map%d"
-# The numbers by which a transaction's messages refer to its anonymous maps. Named sets have the number 1.
-_row_numbers = count(2)
 
 
 @cache
@@ -91,18 +86,30 @@ def call_record(address: str) -> bytes:
     return nft.get_address(_names(address)[0], _CALLED, address, _CALLED_MASK)
 
 
-def messages(commands: Iterable[Command]) -> Iterator[bytes]:
-    """Yield the netlink messages that execute `commands`, which may set each address's rule only once."""
+def messages(commands: Iterable[Command]) -> list[bytes]:
+    """Return the netlink messages that execute `commands`."""
+    result: list[bytes] = []
+    # By IP version: the new elements of `services` and of `addresses`. One message adds those of all services.
+    added: dict[int, tuple[list[bytes], list[bytes]]] = {4: ([], []), 6: ([], [])}
     for do, address, tasks, length in commands:
-        version, _, row = _names(address)
-        if do is Do.FILL_PLACES:
-            yield from nft.add_to_row(version, row, tasks)
-        elif do is Do.CLEAR_PLACES:
-            yield from nft.remove_from_row(version, row, tasks)
-        elif do is Do.SET_RULE and len(tasks) > 1:
-            yield from _rule_with_row(address, tuple(tasks.values()))
+        if do is Do.ADD:
+            version, chain, service, element = _addition(address)
+            result.append(chain)
+            added[version][0].append(service)
+            added[version][1].append(element)
+        elif do is Do.ADD_RULE:
+            [(turn, task)] = tasks.items()
+            result.append(_first_rule(address, task, turn, length))
+        elif do is Do.FILL_PLACES or do is Do.CLEAR_PLACES:
+            version, _, row = _names(address)
+            result += (nft.add_to_row if do is Do.FILL_PLACES else nft.remove_from_row)(version, row, tasks)
         else:
-            yield from _constant(do, address, tasks.get(0, ""), length)
+            result += _constant(do, address, length)
+    for version, (services, addresses) in added.items():
+        if services:
+            result += nft.add_elements(version, _SERVICES, services)
+            result += nft.add_elements(version, _ADDRESSES, addresses)
+    return result
 
 
 @lru_cache(maxsize=1024)
@@ -112,35 +119,25 @@ def _names(address: str) -> tuple[int, str, str]:
     return 6 if ":" in address else 4, CHAIN + name, ROW + name
 
 
-# Cached, because every task of a node gets the same messages when a backend is added or removed.
 @lru_cache(maxsize=1024)
-def _rule_with_row(address: str, tasks: tuple[str, ...]) -> tuple[bytes, ...]:
-    """Return messages that replace a chain's rule and create its map."""
-    version = _names(address)[0]
-    number, flush, new_row, rule = _rule_without_elements(address, len(tasks))
-    return flush, new_row, *nft.add_to_row(version, _ANONYMOUS_ROW, dict(enumerate(tasks)), number), rule
-
-
-@lru_cache(maxsize=1024)
-def _rule_without_elements(address: str, length: int) -> tuple[int, bytes, bytes, bytes]:
+def _addition(address: str) -> tuple[int, bytes, bytes, bytes]:
+    """Return an address's IP version, the message for its chain, and its elements of `services` and `addresses`."""
     version, chain, _ = _names(address)
-    # No other address ever gets this number, so the cached messages fit into any transaction.
-    number = next(_row_numbers)
-    turn = nft.in_turn(version, length, _ANONYMOUS_ROW, number)
-    new_row = nft.new_row(version, _ANONYMOUS_ROW, number, length)
-    return number, nft.flush_chain(version, chain), new_row, nft.new_rule(version, chain, turn)
+    return version, nft.new_chain(version, chain), nft.address_element(address, chain), nft.address_element(address)
+
+
+# Cached, because every task of a node gets the same messages when a backend is added or removed.
+@lru_cache(maxsize=4096)
+def _first_rule(address: str, task: str, turn: int, length: int) -> bytes:
+    version, chain, _ = _names(address)
+    is_its_turn = nft.is_turn(turn, length) if length > 1 else b""
+    return nft.new_rule(version, chain, is_its_turn, nft.to_task(version, task), is_first=True)
 
 
 @lru_cache(maxsize=1024)
-def _constant(do: Do, address: str, task: str, length: int) -> tuple[bytes, ...]:
+def _constant(do: Do, address: str, length: int) -> tuple[bytes, ...]:
     version, chain, row = _names(address)
     match do:
-        case Do.ADD:
-            return (
-                nft.new_chain(version, chain),
-                *nft.add_address(version, _SERVICES, address, chain),
-                *nft.add_address(version, _ADDRESSES, address),
-            )
         case Do.REMOVE:
             return (
                 *nft.remove_address(version, _SERVICES, address),
@@ -148,9 +145,8 @@ def _constant(do: Do, address: str, task: str, length: int) -> tuple[bytes, ...]
                 nft.flush_chain(version, chain),
                 nft.remove_chain(version, chain),
             )
-        case Do.SET_RULE:
-            rule = (nft.new_rule(version, chain, nft.to_task(version, task)),) if task else ()
-            return nft.flush_chain(version, chain), *rule
+        case Do.CLEAR_RULES:
+            return (nft.flush_chain(version, chain),)
         case Do.SET_RULE_FOR_ROW:
             rule = (nft.new_rule(version, chain, nft.in_turn(version, length, row)),) if length else ()
             return nft.flush_chain(version, chain), *rule

@@ -37,7 +37,7 @@ nf_tables.commit(balance_rules.new_table(6))
 behind = {"fd00::2": ("fd00::3", "fd00::4"), "fd00::9": tuple(f"fd01::{number:x}" for number in range(1, 2001))}
 commands, rows = balance.change({}, behind, {}, Random(1))
 nf_tables.commit(balance_rules.messages(commands))
-print(listing().count(" : fd01::"), "numgen inc mod 2 map { 0 : fd00::" in listing())
+print(listing().count(" : fd01::"), listing().count("dnat to fd00::") == 2)
 before = listing()
 commands, _ = balance.change(behind, {"fd00::5": ("fd00::6",), **behind}, rows, Random(1))
 try:
@@ -45,6 +45,12 @@ try:
         balance.Do.REMOVE_ROW, "fd00::7")])])
 except libnftables.KernelRefused as refusal:
     print(refusal, listing() == before)
+"""
+MANY_SERVICES = """
+addresses = [f"fd00:1111:2222:3333:4444:5555:6666:{number:x}" for number in range(0x1000, 0x1400)]
+commands, _ = balance.change({}, dict.fromkeys(addresses, ()), {}, Random(1))
+nf_tables.commit([*balance_rules.new_table(6), *balance_rules.messages(commands)])
+print(listing().count("goto vip_"))
 """
 CALLED = """
 import socket
@@ -135,6 +141,10 @@ def test_the_legacy_chain_is_removable_and_replaces_no_other() -> None:
 
 def test_thousands_of_backends_load_and_a_failed_commit_is_atomic() -> None:
     assert _inside(ELEMENTS).splitlines() == ["2000 True", "nftables: No such file or directory True"]
+
+
+def test_more_services_load_than_fit_into_one_message() -> None:
+    assert _inside(MANY_SERVICES) == "1024\n"
 
 
 def test_sockets_that_are_closed_slowly_do_not_pile_up() -> None:

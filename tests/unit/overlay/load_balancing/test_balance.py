@@ -1,5 +1,6 @@
 """The backends of virtual IPs: which changes are urgent, and incremental updates of large backend maps."""
 
+from collections import Counter
 from random import Random
 
 import pytest
@@ -66,8 +67,13 @@ class Kernel:
                 case Do.ADD | Do.REMOVE:
                     assert self.is_there is (do is Do.REMOVE)
                     self.is_there, self.turn, self.length = not self.is_there, [], 0
-                case Do.SET_RULE:
-                    self.turn, self.length = [tasks[place] for place in range(len(tasks))], 0
+                case Do.CLEAR_RULES:
+                    self.turn, self.length = [], 0
+                case Do.ADD_RULE:
+                    [(turn, task)] = tasks.items()
+                    assert not self.length
+                    assert 0 <= turn < length == len(self.turn) + 1
+                    self.turn.insert(turn, task)
                 case Do.SET_RULE_FOR_ROW:
                     self.turn, self.length = [], length
                 case Do.ADD_ROW:
@@ -97,7 +103,7 @@ def test_after_any_change_each_task_is_in_the_rotation_exactly_once(seed: int) -
     old: Balance = {}
     rows: Rows = {}
     for step in range(60):
-        some = random.sample(TASKS, random.choice((0, 1, 2, 49, 50, 51, 150, 199)))
+        some = random.sample(TASKS, random.choice((0, 1, 2, 3, 9, 10, 11, 150, 199)))
         few = (*old.get(VIRTUAL, ()), *some[:1])[random.randrange(3) :]
         new = {VIRTUAL: tuple(sorted(set(random.choice((some, few)))))} if random.random() < 0.95 else {}
         if step and random.random() < 0.1:
@@ -119,3 +125,23 @@ def test_a_large_backend_map_is_updated_incrementally() -> None:
     commands, rows = change(everybody, {VIRTUAL: tuple(TASKS[:90] + TASKS[91:])}, rows, random)
     assert kernel.take(commands) <= 8
     assert sorted(kernel.turns()) == sorted(TASKS[:90] + TASKS[91:])
+
+
+def test_a_new_backend_costs_one_rule_and_a_removed_one_reloads_the_rest() -> None:
+    two, three = {VIRTUAL: tuple(TASKS[:2])}, {VIRTUAL: tuple(TASKS[:3])}
+    assert [command.do for command in change(two, three, {}, Random(1))[0]] == [Do.ADD_RULE]
+    assert [command.do for command in change(three, two, {}, Random(1))[0]] == [Do.CLEAR_RULES, *[Do.ADD_RULE] * 2]
+
+
+def test_a_removed_backend_loses_its_rule_while_two_peers_have_one_address() -> None:
+    commands, _ = change({VIRTUAL: ("a", "b")}, {VIRTUAL: ("a", "a")}, {}, Random(1))
+    assert commands[0].do is Do.CLEAR_RULES
+
+
+def test_the_first_connections_of_many_clients_are_spread_over_all_backends() -> None:
+    random, first = Random(1), Counter()
+    for _ in range(1000):
+        kernel = Kernel()
+        kernel.take(change({}, {VIRTUAL: tuple(TASKS[:5])}, {}, random)[0])
+        first[kernel.turns()[0]] += 1
+    assert all(150 < first[task] < 250 for task in TASKS[:5])

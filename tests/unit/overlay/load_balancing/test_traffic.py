@@ -51,6 +51,26 @@ async def test_connections_go_to_the_ready_tasks_in_turn_and_end_with_their_task
 
 
 @in_testbed
+async def test_each_service_keeps_its_own_turns_as_tasks_come_and_go(testbed):
+    node = await testbed.node(APP, service("web", APP, 100), service("db", APP, 101))
+    client = await node.run(task("client7", APP))
+    for name in ("db20", "db21"):
+        await node.run(task(name, APP))
+    web = {f"web{n}": await node.run(task(f"web{n}", APP), ready=False) for n in range(10, 20)}
+    names = list(web)
+    for step, ready in enumerate((names[:1], names[:2], names[:5], names[1:4], names[1:], names, names[:2])):
+        if step == 4:
+            await node.stop()
+            await node.start("client7", "db20", "db21", *names)
+        await testbed.assign(*(changed(host.peers[0], ready=name in ready) for name, host in web.items()))
+        await node.sync()
+        for address in VIRTUAL:
+            pairs = [(client.reaches(address), client.reaches("10.0.1.101")) for _ in ready * 2]
+            assert sorted(name for name, _ in pairs) == sorted(ready * 2)
+            assert sorted(name for _, name in pairs) == sorted(["db20", "db21"] * len(ready))
+
+
+@in_testbed
 async def test_a_udp_flow_finds_a_new_service_and_leaves_a_task_that_ended_while_no_worker_ran(testbed):
     node = await testbed.node(INTERNAL)
     first, second, client = [
