@@ -304,7 +304,8 @@ class PortMonitor:
                 pause = min(pause, _PASSIVE_PAUSE)
             if self._needs_connections():
                 pause = min(pause, _CONNECTION_PAUSE)
-            if pause >= 2 * _MIN_RUNNING_PAUSE:
+            # Polls that share a wake-up cost less. Alignment only shortens a pause.
+            if pause >= _MIN_RUNNING_PAUSE:
                 pause = aligned(pause)
             age += pause
 

@@ -20,7 +20,7 @@ MEMBER = {"container": {"mounts": [VOLUME | {"source": "data{{.Task.Slot}}"}]}}
 @pytest.mark.parametrize(
     ("fields", "state", "listening", "first", "pauses"),
     [
-        pytest.param({}, RUNNING, set(), 0.5, {0: 1, 40: 10}, id="client"),
+        pytest.param({}, RUNNING, set(), 0.5, {0: 0.5, 1: 1, 40: 10}, id="client"),
         pytest.param(SERVER, RUNNING, {80}, 0.1, {0: 1, 40: 10}, id="serving"),
         pytest.param(SERVER, RUNNING, {81}, 0.1, {0: 1, 40: 1}, id="served port is closed"),
         pytest.param(
