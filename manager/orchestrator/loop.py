@@ -18,6 +18,7 @@ from flota.manager.orchestrator.inline_scheduling import InlineScheduler
 from flota.manager.orchestrator.model.decisions import Decision, World
 from flota.manager.orchestrator.model.tasks import is_gone, is_news_for_tasks
 from flota.manager.orchestrator.readiness import task_ports
+from flota.manager.orchestrator.rollout.new_stacks import awaits_other_services
 from flota.manager.orchestrator.service_decision import decide
 from flota.manager.orchestrator.supervision.relocation_policy import has_leaving_task
 from flota.manager.reports.availability import LEADER_FOUND_WITHIN
@@ -35,8 +36,9 @@ _SERVICE_BATCH_SIZE = 100
 _TASK_BATCH_SIZE = 1000
 # The maximum number of new tasks that are allocated and scheduled inline per commit.
 _INLINE_BATCH_SIZE = 100
-# Seconds before rechecking whether a service has its endpoint. The store event usually arrives sooner.
-_ENDPOINT_INTERVAL = 0.1
+# Seconds before rechecking a service that waits for its endpoint or for the rest of its deploy. A store event usually
+# ends the wait sooner.
+_RECHECK_INTERVAL = 0.1
 # The minimum interval between decisions for a service, in seconds per task. Without it, a service with 1,000 tasks on
 # flapping nodes would keep this loop permanently busy.
 _PAUSE_PER_TASK = 0.000_1
@@ -136,8 +138,8 @@ class Orchestrator(WatchLoop):
             if self._decided_at.get(service_id, 0.0) <= world.now < not_before:
                 self._timers.set(service_id, not_before)
                 continue
-            if self._is_endpoint_coming(service_id):
-                self._timers.set(service_id, world.now + _ENDPOINT_INTERVAL)
+            if self._is_too_early(service_id, world.now):
+                self._timers.set(service_id, world.now + _RECHECK_INTERVAL)
                 continue
             decision = decide(service_id, world)
             examined += max(tasks, len(decision.groups))
@@ -181,9 +183,11 @@ class Orchestrator(WatchLoop):
         others = filter(None, map(self._store.services.by_name, self._waiting.get(service_id, ())))
         return sum(self._store.tasks.count("service", id) for id in (service_id, *(other.id for other in others)))
 
-    def _is_endpoint_coming(self, service_id: str) -> bool:
-        service = self._store.services.get(service_id)
-        return service is not None and self._inline is not None and self._inline.is_coming(service)
+    def _is_too_early(self, service_id: str, now: float) -> bool:
+        if (service := self._store.services.get(service_id)) is None:
+            return False
+        is_endpoint_coming = self._inline is not None and self._inline.is_coming(service)
+        return is_endpoint_coming or awaits_other_services(service, self._store, now)
 
     async def _commit(self, groups: list[Group]) -> tuple[set[str], set[str]]:
         if self._inline is None:

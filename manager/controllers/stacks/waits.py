@@ -1,7 +1,7 @@
 """The waits of a run: for its services to converge, for a user to act after a failure, and for tasks to be removed."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -76,21 +76,27 @@ async def until_over(
         with suppress(WatchClosed), store.watch("service", "task", "node", "rollout") as changes:
             services = await _services_of(store, run, wait)
             judge = Judge(store, wait, services, clock.now(), timeout)
+            changed = set(services)
             while True:
-                changes.drain()
+                changed |= _to_survey(services, changes.drain())
                 for number, (id, convergence) in enumerate(services.items(), 1):
                     if number % _AT_ONCE == 0:
                         await asyncio.sleep(0)
-                    _refresh(store, convergence)
+                    # The other services keep their surveys, or a wait would cost the square of its services.
+                    convergence.only_tasks_changed = id not in changed
+                    if id in changed:
+                        _refresh(store, convergence)
                     # The orchestrator may not have stored a rollout yet.
                     convergence.stored = store.rollouts.get(id) or await _evaluate(store, convergence, clock.now())
+                changed = set()
                 if (seen := await result_of(judge.check(clock.now()))) is not None:
                     await report(seen._replace(notes=judge.unplaced_commands()))
                     await asyncio.sleep(_REST + _REST_PER_TASK * sum(len(each.tasks) for each in services.values()))
                     with suppress(TimeoutError):
                         async with asyncio.timeout(judge.next_check(clock.now())):
-                            while not any(_concerns(services, event) for event in await changes.next()):
+                            while not _concerned(services, events := await changes.next()):
                                 pass
+                            changed = _to_survey(services, events)
                 elif await _is_confirmed(store, clock, judge.stability):
                     warnings = [text for id in wait.goals for text in services[id].warnings()]
                     tasks = (task for id in wait.goals for task in services[id].tasks.values())
@@ -127,9 +133,17 @@ def _removed(id: str, name: str) -> Failure:
     return Failure(Stuck(f"service {name} was removed"), id, is_final=True)
 
 
-def _concerns(service_ids: Container[str], event: Event) -> bool:
-    obj = event.object
-    return isinstance(obj, Node) or (obj.service_id if isinstance(obj, Task) else obj.id) in service_ids
+def _concerned(service_ids: Collection[str], events: Iterable[Event]) -> set[str]:
+    """Return the services whose progress may have changed with these events."""
+    objects = [event.object for event in events]
+    if any(isinstance(obj, Node) for obj in objects):
+        return set(service_ids)
+    return {id for obj in objects if (id := obj.service_id if isinstance(obj, Task) else obj.id) in service_ids}
+
+
+def _to_survey(service_ids: Collection[str], events: Iterable[Event]) -> set[str]:
+    """Like `_concerned`, without the events of rollouts, on which no survey depends."""
+    return _concerned(service_ids, (event for event in events if not isinstance(event.object, Rollout)))
 
 
 async def until_retried(store: Store, run: StackRun) -> None:
