@@ -1,16 +1,15 @@
 """flota's side of the comparison with Docker Swarm: lab nodes, controlled through their gRPC sockets."""
 
 import json
-import os
 import sys
 import tempfile
-from importlib import metadata
 from pathlib import Path
 
 import grpc
 from google.protobuf.duration_pb2 import Duration
 
-from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, MANAGERS, Running
+from bench import new_swarm
+from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, MANAGERS, Running, lab_name
 from flota.lab import Lab, busybox
 from flota.manager.clocks.clock import seconds
 from flota.v1.control_pb2 import (
@@ -24,7 +23,7 @@ from flota.v1.control_pb2 import (
     UpdateServiceRequest,
 )
 from flota.v1.control_pb2_grpc import ControlStub
-from flota.v1.local_pb2 import AgentStatusRequest, InitRequest, JoinRequest
+from flota.v1.local_pb2 import AgentStatusRequest, InfoRequest, InitResponse
 from flota.v1.local_pb2_grpc import AgentStub, LocalStub
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import (
@@ -35,32 +34,33 @@ from flota.v1.specs_pb2 import (
     TaskSpec,
 )
 from flota.v1.types_pb2 import (
-    NODE_TUNNELS_REQUIRED,
     TASK_STATE_RUNNING,
     Annotations,
     Driver,
-    JoinTokens,
     NetworkAttachmentConfig,
     UpdateConfig,
     UpdateStatus,
 )
 
-_NAME = f"b{os.getpid()}"
 _LIMIT = 20.0
 
 
 class FlotaSwarm:
-    """The workload's operations on flota."""
+    """The workload's operations on flota. `side` chooses the options of `swarm init`.
 
-    name = "flota"
+    The nodes run the flota of the virtual environment `environment`, or else this one.
+    """
+
     machines = 0
     manager_command = "-m flota.manager"
 
-    def __init__(self) -> None:
+    def __init__(self, side: str = "flota", environment: Path | None = None) -> None:
+        self.name = side
+        self._environment = environment
         self._lab: Lab | None = None
         self._channels: list[grpc.Channel] = []
-        self._tokens = JoinTokens()
-        self._leader = ""
+        self._created = InitResponse()
+        self._settings = ""
         # Caches of hostnames by node ID, and of service IDs by name.
         self._hosts: dict[str, str] = {}
         self._services: dict[str, str] = {}
@@ -74,25 +74,31 @@ class FlotaSwarm:
     def docker_host(self) -> str:
         return self._nodes[0].environment()["DOCKER_HOST"]
 
+    def command(self) -> list[str]:
+        return [str((self._environment or Path(sys.prefix)) / "bin/flota"), "--host", self._nodes[0].host]
+
     def up(self, machines: int) -> None:
         with tempfile.TemporaryDirectory() as folder:
             archive = Path(folder) / f"{IMAGE}.tar"
             busybox.write_archive(archive, IMAGE)
             managers = min(machines, MANAGERS)
-            self._lab = self._boot(managers, machines - managers, archive)
+            self._lab = new_swarm.boot(lab_name("b"), managers, machines - managers, [archive], self._environment)
         self._connect(machines)
-
-    def _boot(self, managers: int, workers: int, archive: Path) -> Lab:
-        return Lab.up(_NAME, managers, workers, load=[archive], swarm=False)
 
     def _connect(self, machines: int) -> None:
         options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1)]
         self._nodes = list(self.lab.nodes.values())[:machines]
         self.machines = machines
+        # Made here, so that the time of `init` does not include the parsing of its options.
+        self._init = new_swarm.init_request(self.lab, new_swarm.OPTIONS[self.name])
         self._channels = [grpc.insecure_channel(node.host, options) for node in self._nodes]
 
     def version(self) -> str:
-        return f"flota {metadata.version('flota')}"
+        version = LocalStub(self._channels[0]).Info(InfoRequest(), timeout=_LIMIT).version
+        return f"flota {version} ({self._settings})" if self._settings else f"flota {version}"
+
+    def read_settings(self) -> None:
+        self._settings = new_swarm.report_settings(self.lab)
 
     def leader(self) -> int:
         nodes = self._control(0).ListNodes(ListNodesRequest(), timeout=_LIMIT).nodes
@@ -100,18 +106,10 @@ class FlotaSwarm:
         return [node.name for node in self._nodes].index(hostname)
 
     def init(self) -> None:
-        request = InitRequest(advertise_address=self._nodes[0].address)
-        # The default of `flota swarm init`. Docker Swarm, with which the figures are compared, sends clear text.
-        request.spec.node_tunnels = NODE_TUNNELS_REQUIRED
-        answer = LocalStub(self._channels[0]).Init(request, timeout=_LIMIT)
-        self._tokens, self._leader = answer.tokens, answer.address
+        self._created = LocalStub(self._channels[0]).Init(self._init, timeout=_LIMIT)
 
     def join(self, index: int, manager: bool) -> None:
-        request = JoinRequest(
-            token=self._tokens.manager if manager else self._tokens.worker,
-            addresses=[self._leader],
-            advertise_address=self._nodes[index].address,
-        )
+        request = new_swarm.join_request(self.lab, self._nodes[index].name, self._created, manager=manager)
         LocalStub(self._channels[index]).Join(request, timeout=_LIMIT)
 
     def create(self, name: str, replicas: int, via: int = 0, *, image: str = IMAGE, parallelism: int = 5) -> None:

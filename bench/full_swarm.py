@@ -1,29 +1,29 @@
 """What everyday operations cost in a swarm that is in use: the part "full" of `bench.swarm`.
 
-Three nodes run services of three replicas on one overlay network. Each task is a web server. Both sides get the same
+Three nodes run services of three replicas on one overlay network. Each task is a web server. All sides get the same
 calls of Docker's API. Processor time is that of the nodes' cgroups, containers included. It counts SETTLE more seconds,
-for the work that follows an operation's result.
+for the work that follows an operation's result. For a command it is that of the command alone, as a median.
 
-Services with health checks are added last, and have their own row. Otherwise the deploy would include the wait for the
-first check, and the slower side would pay for more checks during each operation.
+The sides deploy one after the other, and then wait together until all tasks are at least three minutes old. Their idle
+nodes are measured in the same seconds: with ten more services that have a health check, and after the removal of these.
+The update and the commands come last, again one side after the other.
 
 On a kernel without IPVS, Docker sets up no load balancing, which favours it.
-
-Of a deploy's processor time, flota's workers take over half, the manager a sixth, and starting containers most of the
-rest. Each task's namespace has a load balancer for every service on its networks. With 120 services, loading those is a
-fifth of a worker's Python time in a deploy or an update. In an idle worker, no periodic check takes more than a tenth.
 """
 
+import statistics
+import subprocess
+import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
 
 from docker import APIClient, types
 
-from bench.processor import lab_seconds
-from bench.workload import IMAGE, NO_MONITORING, Rows, Swarm
+from bench.processor import commands_seconds, lab_seconds
+from bench.workload import IMAGE, NO_MONITORING, Rows, Swarm, form
 from flota.lab import Lab
 
 MACHINES = 3
@@ -32,8 +32,9 @@ REPLICAS = 3
 CHECKED_SERVICES, CHECK_INTERVAL = 10, 5
 SETTLE = 3
 _NETWORK = "shared"
-# Seconds. Both are multiples of CHECK_INTERVAL.
-_REST, _IDLE_WINDOW = 10, 20
+# Seconds for the work that follows a removal, and seconds of an idle measurement, a multiple of CHECK_INTERVAL.
+REST, _IDLE_WINDOW = 15, 20
+_COMMAND_RUNS = 7
 _POLL_INTERVAL, _TIMEOUT = 0.3, 1800
 
 
@@ -63,6 +64,10 @@ class FullSwarm:
         """Add services that have a command as their health check."""
         self._start([f"checked{number}" for number in range(services)], has_check=True)
 
+    def remove_checked(self, services: int) -> None:
+        for number in range(services):
+            self._api.remove_service(f"checked{number}")
+
     def update(self) -> None:
         service = self._api.inspect_service("changing")
         version, template = service["Version"]["Index"], service["Spec"]["TaskTemplate"]
@@ -80,11 +85,6 @@ class FullSwarm:
         seconds = time.monotonic() - began
         time.sleep(SETTLE)
         return Cost(seconds, lab_seconds(self._lab, self._lab.nodes) - used)
-
-    def idle_percent(self) -> float:
-        """Return the share of one core that all nodes use while nothing changes."""
-        time.sleep(_REST)
-        return 100 * self.cost(lambda: time.sleep(_IDLE_WINDOW - SETTLE)).processor_seconds / _IDLE_WINDOW
 
     def _running_tasks(self, **filters: str) -> list[dict[str, Any]]:
         tasks = self._api.tasks(filters={"desired-state": "running", **filters})
@@ -133,22 +133,46 @@ def wait_until(condition: Callable[[], bool], interval: float = _POLL_INTERVAL) 
         time.sleep(interval)
 
 
-def measure(swarm: Swarm) -> Rows:
-    """Run this part on MACHINES machines that are up."""
-    swarm.init()
-    for index in range(1, swarm.machines):
-        swarm.join(index, manager=False)
-    with closing(connect(swarm.docker_host())) as api:
-        api.ping()
-        full = FullSwarm(swarm.lab, api)
-        deploy = full.cost(lambda: full.deploy(SERVICES))
-        yield "full_deploy", deploy.seconds
-        yield "full_deploy_processor", deploy.processor_seconds
-        full.add()
-        idle = full.idle_percent()
-        yield "full_idle_processor", idle
-        update = full.cost(full.update)
-        yield "full_update", update.seconds
-        yield "full_update_processor", update.processor_seconds
-        full.add_checked(CHECKED_SERVICES)
-        yield "full_checks_processor", full.idle_percent() - idle
+def idle_percents(labs: Sequence[Lab]) -> list[float]:
+    """Return the share of one core that all nodes of each lab use during the same seconds."""
+    began, before = time.monotonic(), [lab_seconds(lab, lab.nodes) for lab in labs]
+    time.sleep(_IDLE_WINDOW)
+    used = [lab_seconds(lab, lab.nodes) - earlier for lab, earlier in zip(labs, before, strict=True)]
+    return [100 * seconds / (time.monotonic() - began) for seconds in used]
+
+
+@contextmanager
+def formed(swarm: Swarm) -> Iterator[FullSwarm]:
+    """Boot MACHINES machines, make a swarm of them, and remove them afterwards."""
+    try:
+        swarm.up(MACHINES)
+        form(swarm, managers=1)
+        with closing(connect(swarm.docker_host())) as api:
+            api.ping()
+            yield FullSwarm(swarm.lab, api)
+    finally:
+        swarm.down()
+
+
+def everyday_rows(swarm: Swarm, full: FullSwarm) -> Rows:
+    """Update the service of `FullSwarm.add`, and run short commands."""
+    update = full.cost(full.update)
+    yield "full_update", update.seconds
+    yield "full_update_processor", update.processor_seconds
+    runs = range(_COMMAND_RUNS)
+    yield "full_version", _command_milliseconds(swarm, ["version" for _ in runs])
+    yield "full_service_ls", _command_milliseconds(swarm, ["service ls" for _ in runs])
+    scalings = [f"service scale --detach changing={REPLICAS + 1 - run % 2}" for run in runs]
+    yield "full_service_scale", _command_milliseconds(swarm, scalings)
+
+
+def _command_milliseconds(swarm: Swarm, commands: list[str]) -> float:
+    """Return the median processor time of the commands. Raises CalledProcessError."""
+    program, used = swarm.command(), []
+    with tempfile.TemporaryDirectory() as home:
+        for command in commands:
+            before = commands_seconds()
+            variables = {"HOME": home, "LANG": "C.UTF-8", "PYTHONDONTWRITEBYTECODE": "1"}
+            subprocess.run([*program, *command.split()], env=variables, stdout=subprocess.DEVNULL, check=True)
+            used.append(commands_seconds() - before)
+    return 1000 * statistics.median(used)

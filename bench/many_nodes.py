@@ -1,7 +1,7 @@
 """As many real nodes as this machine carries: `python -m bench.many_nodes [--nodes N] [--boot-gap SECONDS]`.
 
-Three managers and their workers run five tasks a node, with the services of full_swarm.py. One service is updated. Then
-all machines lose power, and boot again one after another. Needs root.
+Three managers and their workers run five tasks a node, with the services of full_swarm.py. After three minutes, the
+idle nodes are measured. One service is updated. Then all machines lose power, and boot again in turn. Needs root.
 """
 
 import argparse
@@ -13,8 +13,9 @@ from contextlib import closing, suppress
 
 from docker.errors import DockerException
 
-from bench.full_swarm import REPLICAS, FullSwarm, connect, wait_until
-from bench.workload import MANAGERS
+from bench import new_swarm
+from bench.full_swarm import REPLICAS, FullSwarm, connect, idle_percents, wait_until
+from bench.workload import IDLE_AGE, MANAGERS
 from flota.lab import Lab
 
 _TASKS_PER_NODE = 5
@@ -52,14 +53,15 @@ def main() -> None:
     # Treat SIGTERM like Ctrl-C, so that the lab is removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with (
-        Lab.up(f"n{os.getpid()}", MANAGERS, options.nodes - MANAGERS, forked=True) as lab,
+        new_swarm.up(f"n{os.getpid()}", MANAGERS, options.nodes - MANAGERS, forked=True) as lab,
         closing(connect(lab.nodes["m1"].environment()["DOCKER_HOST"])) as api,
     ):
         swarm = FullSwarm(lab, api, "busybox:latest")
         deploy = swarm.cost(lambda: swarm.deploy(options.nodes * _TASKS_PER_NODE // REPLICAS - 1))
         swarm.add()
         print(f"deploy: {deploy.seconds:.1f} s; {describe_spread(swarm)}", flush=True)
-        print(f"idle: {swarm.idle_percent():.0f} % of a core", flush=True)
+        time.sleep(IDLE_AGE)
+        print(f"idle: {idle_percents([lab])[0]:.0f} % of a core", flush=True)
         print(f"update of one service: {swarm.cost(swarm.update).seconds:.1f} s", flush=True)
         print(f"power cut: {cut_power(lab, swarm, options.boot_gap):.0f} s; {describe_spread(swarm)}")
 

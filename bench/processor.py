@@ -1,6 +1,9 @@
 """CPU time of a lab machine's daemons."""
 
 import os
+import resource
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
@@ -29,6 +32,17 @@ _DAEMONS = {"flota.manager": "manager", "flota.worker": "workers", "flota.node":
 def children_seconds(lab: Lab, machine: str, command: str = "") -> float:
     """Return the CPU seconds used by the exited children of a machine's processes with `command` in their arguments."""
     return float(lab.nodes[machine].exec(["python3", "-c", _CHILDREN, command]).stdout)
+
+
+def commands_seconds() -> float:
+    """Return the CPU seconds used by this process's exited children."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def compile_bytecode() -> None:
+    """Compile flota as an installation does, so that no measured process has to."""
+    subprocess.run([sys.executable, "-m", "flota.base.bytecode"], check=True)
 
 
 def used_seconds(lab: Lab, machine: str) -> float:

@@ -2,13 +2,16 @@
 
 Needs root. Docker is the newest that Debian has. Nomad takes part if `nomad` is in PATH. Cleans up after itself.
 
-Every side runs the same parts through its API, on machines in network namespaces:
+The side "flota" has default settings. The peers do not encrypt their tasks' traffic, so the side "clear" is flota with
+`--no-encrypt-networks`. Every side runs the same parts through its API, on machines in network namespaces:
 - "cluster": bench/workload.py, on three managers and two workers.
 - "full": bench/full_swarm.py, which needs an overlay network and so leaves out Nomad.
-- "idle": bench/comparison/idle_machine.py, for all sides at the same time.
+- "idle": bench/comparison/idle_machine.py.
 
-"ratio" is the better peer's figure divided by flota's. "limit" is the lower bound for a row's container operations,
-measured in flota's lab by bench/container_baseline.py.
+The last two parts run for all sides at the same time, so that they wait only once for their tasks to age.
+
+"ratio" is the better peer's figure divided by that of flota's defaults. "limit" is the lower bound for a row's container
+operations, measured in flota's lab by bench/container_baseline.py.
 
 A task counts as running from the time that the managers store, because polling would slow down what is measured. Memory
 is read after at least 12 seconds without work: shared pages count by their proportional share (Pss_Anon), and mapped
@@ -26,32 +29,33 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 from bench import full_swarm, workload
 from bench.comparison import chart, idle_machine, table
+from bench.comparison.nomad import NomadCluster
 from bench.comparison.results import SIDES, Results
 from bench.comparison.rows import ROWS
-from bench.workload import Cluster, Rows
+from bench.docker_swarm import DockerSwarm
+from bench.flota_swarm import FlotaSwarm
+from bench.notes import note
+from bench.processor import compile_bytecode
+from bench.workload import Cluster, Rows, Swarm
 
 PARTS = ("cluster", "full", "idle")
 
-
-def note(line: str) -> None:
-    print(f"· {line}", file=sys.stderr, flush=True)
+type FullSwarms = dict[str, tuple[Swarm, full_swarm.FullSwarm]]
 
 
 def new_cluster(side: str) -> Cluster:
-    # Imported here, because other benchmarks import this module for `note` alone.
-    from bench.comparison.nomad import NomadCluster
-    from bench.docker_swarm import DockerSwarm
-    from bench.flota_swarm import FlotaSwarm
+    return NomadCluster() if side == "nomad" else _new_swarm(side)
 
-    if side == "flota":
-        return FlotaSwarm()
-    return NomadCluster() if side == "nomad" else DockerSwarm()
+
+def _new_swarm(side: str) -> Swarm:
+    return DockerSwarm() if side == "swarm" else FlotaSwarm(side)
 
 
 class Comparison:
@@ -66,50 +70,89 @@ class Comparison:
         """Run each part once. The sides alternate, because a machine's speed can vary over time."""
         if "cluster" in parts:
             for side in self._sides:
-                self._run_part(side, "cluster", workload.MACHINES, workload.measure)
-        if "full" in parts:
-            for side in self._sides:
-                if side != "nomad":
-                    self._run_part(side, "full", full_swarm.MACHINES, full_swarm.measure)
-        if "idle" in parts:
-            self._run_idle_machines()
+                self._run_cluster(side)
+        if "full" in parts or "idle" in parts:
+            began = time.monotonic()
+            with ExitStack() as cleanup:
+                swarms = self._start_full_swarms(cleanup) if "full" in parts else {}
+                machines = self._start_idle_machines(cleanup) if "idle" in parts else {}
+                if swarms or machines:
+                    self._measure_idle(swarms, machines)
+                for side, (swarm, full) in swarms.items():
+                    with self._recording(side, "full"):
+                        self._add_rows(side, full_swarm.everyday_rows(swarm, full))
+            note(f"the parts with idle nodes took {time.monotonic() - began:.0f} s")
 
-    def _run_part(self, side: str, part: str, machines: int, measure: Callable[..., Rows]) -> None:
+    def _run_cluster(self, side: str) -> None:
         began = time.monotonic()
-        with self._recording(side, part), ExitStack() as cleanup:
+        with self._recording(side, "cluster"), ExitStack() as cleanup:
             cluster = new_cluster(side)
             cleanup.callback(cluster.down)
-            cluster.up(machines)
-            self.results.versions[side] = cluster.version()
-            note(f"{side}, {part}: {self.results.versions[side]}")
-            for row, value in measure(cluster):
-                self._add(side, row, value)
-        note(f"{side}, {part}: took {time.monotonic() - began:.0f} s")
-
-    def _run_idle_machines(self) -> None:
-        began = time.monotonic()
-        clusters, windows = {}, {}
-        with ExitStack() as cleanup:
-            for side in self._sides:
-                with self._recording(side, "idle"), ExitStack() as on_failure:
-                    cluster = new_cluster(side)
-                    on_failure.callback(cluster.down)
-                    idle_machine.start(cluster)
+            cluster.up(workload.MACHINES)
+            for row, value in workload.measure(cluster):
+                if row == "idle_processor":
+                    # The swarm exists by now, and no machine is killed yet.
                     self.results.versions[side] = cluster.version()
-                    cleanup.enter_context(on_failure.pop_all())
-                    clusters[side] = cluster
-            if not clusters:
-                return
-            time.sleep(idle_machine.REST)
-            for side, cluster in clusters.items():
-                with self._recording(side, "idle"):
-                    windows[side] = idle_machine.Window(cluster)
-            time.sleep(idle_machine.WINDOW)
-            for side, window in windows.items():
-                with self._recording(side, "idle"):
-                    for row, value in window.rows().items():
-                        self._add(side, row, value)
-        note(f"idle: took {time.monotonic() - began:.0f} s")
+                self._add(side, row, value)
+        note(f"{side}, cluster: took {time.monotonic() - began:.0f} s")
+
+    def _start_full_swarms(self, cleanup: ExitStack) -> FullSwarms:
+        swarms: FullSwarms = {}
+        # flota's defaults come last, so that they have the youngest tasks and the most idle nodes beside their deploy.
+        for side in (side for side in reversed(self._sides) if side != "nomad"):
+            with self._recording(side, "full"), ExitStack() as on_failure:
+                swarm = _new_swarm(side)
+                full = on_failure.enter_context(full_swarm.formed(swarm))
+                self.results.versions[side] = swarm.version()
+                deploy = full.cost(partial(full.deploy, full_swarm.SERVICES))
+                self._add(side, "full_deploy", deploy.seconds)
+                self._add(side, "full_deploy_processor", deploy.processor_seconds)
+                full.add()
+                cleanup.enter_context(on_failure.pop_all())
+                swarms[side] = swarm, full
+        return swarms
+
+    def _start_idle_machines(self, cleanup: ExitStack) -> dict[str, Cluster]:
+        machines = {}
+        for side in reversed(self._sides):
+            with self._recording(side, "idle"), ExitStack() as on_failure:
+                cluster = new_cluster(side)
+                on_failure.callback(cluster.down)
+                idle_machine.start(cluster)
+                self.results.versions[side] = cluster.version()
+                cleanup.enter_context(on_failure.pop_all())
+                machines[side] = cluster
+        return machines
+
+    def _measure_idle(self, swarms: FullSwarms, machines: dict[str, Cluster]) -> None:
+        """Let the tasks of both parts age together."""
+        labs = [swarm.lab for swarm, _ in swarms.values()]
+        for side, (_, full) in swarms.items():
+            with self._recording(side, "full"):
+                full.add_checked(full_swarm.CHECKED_SERVICES)
+        note(f"waiting {workload.IDLE_AGE} s for the tasks to age")
+        time.sleep(workload.IDLE_AGE)
+        with_checks = []
+        if swarms:
+            with_checks = full_swarm.idle_percents(labs)
+            for side, (_, full) in swarms.items():
+                with self._recording(side, "full"):
+                    full.remove_checked(full_swarm.CHECKED_SERVICES)
+            time.sleep(full_swarm.REST)
+        windows = {}
+        for side, cluster in machines.items():
+            with self._recording(side, "idle"):
+                windows[side] = idle_machine.Window(cluster)
+        for side, checked, idle in zip(swarms, with_checks, full_swarm.idle_percents(labs), strict=True):
+            self._add(side, "full_idle_processor", idle)
+            self._add(side, "full_checks_processor", checked - idle)
+        for side, window in windows.items():
+            with self._recording(side, "idle"):
+                self._add_rows(side, iter(window.rows().items()))
+
+    def _add_rows(self, side: str, rows: Rows) -> None:
+        for row, value in rows:
+            self._add(side, row, value)
 
     def _add(self, side: str, row: str, value: float) -> None:
         note(f"{side}: {row} {value:.2f}")
@@ -165,6 +208,7 @@ def measure(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Res
         sides.remove("nomad")
     # Treat SIGTERM like Ctrl-C, so that the labs are removed.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    compile_bytecode()
     comparison = Comparison(sides, options.save)
     for run in range(1, options.runs + 1):
         note(f"run {run} of {options.runs}")

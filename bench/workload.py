@@ -4,6 +4,7 @@ Polling takes CPU time from the system under test. The workload therefore polls 
 uses the time at which the managers stored the last task as running. It waits for container exits on pidfds.
 """
 
+import itertools
 import os
 import select
 import statistics
@@ -29,12 +30,16 @@ LIMIT = "limit_"
 REST = 12
 # Seconds for which the idle leader's processor time is measured, and before that.
 IDLE_WINDOW, IDLE_REST = 20, 8
+# Seconds for which tasks run before their nodes count as idle. A worker looks for a young task's ports more often.
+IDLE_AGE = 180
 # The polling interval for checks that return their own timestamp.
 POLL_INTERVAL = 0.25
 # An update's shortest monitor period in Docker's API, in nanoseconds. Docker reads 0 as its default of five seconds.
 NO_MONITORING = 1
 # The program of the workload's containers.
 COMMAND = ("/bin/sleep", "100000")
+
+_lab_numbers = itertools.count()
 
 # The names and values of rows, each yielded as soon as it is measured.
 type Rows = Iterator[tuple[str, float]]
@@ -89,8 +94,25 @@ class Swarm(Cluster, Protocol):
 
     # The address of Docker's API on the first machine.
     def docker_host(self) -> str: ...
+    # The system's own command, with the options that point it at the first machine.
+    def command(self) -> list[str]: ...
     def init(self) -> None: ...
     def join(self, index: int, manager: bool) -> None: ...
+    # Read the running swarm's settings, which `version` names from then on.
+    def read_settings(self) -> None: ...
+
+
+def lab_name(letter: str) -> str:
+    """Return a name that no other lab has, because several run at the same time."""
+    return f"{letter}{os.getpid()}-{next(_lab_numbers)}"
+
+
+def form(swarm: Swarm, managers: int) -> None:
+    """Make a swarm of all machines that are up."""
+    swarm.init()
+    for index in range(1, swarm.machines):
+        swarm.join(index, manager=index < managers)
+    swarm.read_settings()
 
 
 def until(check: Callable[[], bool], limit: float = 120) -> float | None:
@@ -192,6 +214,7 @@ def measure(cluster: Cluster) -> Rows:
         yield "init", timed(cluster.init)
         joins = [timed(partial(cluster.join, index, index < MANAGERS)) for index in range(1, cluster.machines)]
         yield "join", statistics.median(joins)
+        cluster.read_settings()
     for step in (_idle_leader, _one_replica, _many_replicas, _rolling_update, worker_failure, leader_failure):
         yield from step(cluster)
 

@@ -36,6 +36,7 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, Page, expect
 
+from bench import new_swarm
 from bench.manager.control_plane import nodes_of, put, service_of
 from flota.base import logging
 from flota.manager.ca.certificates import Signer, create_request, create_root
@@ -47,7 +48,6 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import ManagerConfig
 from flota.v1.types_pb2 import NodeRole, TaskState
 from tests.cluster.dashboard.scene import chromium, dashboard, deploy, flota_at, visit
-from tests.cluster.labs import lab_up
 
 _PER_SERVICE = 100
 _LIMIT = 600
@@ -224,7 +224,7 @@ def open_twice(browser: Browser, link: str) -> dict[str, float]:
 def run_lab(times: int) -> dict[str, float]:
     """Measure the first two pages of a small cluster's dashboard, alternating with blank pages as a baseline."""
     ours, blanks = [], []
-    with tempfile.TemporaryDirectory() as folder, lab_up(managers=3, workers=2) as lab, chromium() as browser:
+    with tempfile.TemporaryDirectory() as folder, new_swarm.up(f"b{os.getpid()}", 3, 2) as lab, chromium() as browser:
         deploy(lab, Path(folder))
         host = lab.nodes["m1"].host
         with dashboard(host) as link:

@@ -14,6 +14,7 @@ import statistics
 import time
 from collections.abc import Callable
 
+from bench import new_swarm
 from bench.processor import lab_seconds
 from flota.lab import Lab
 
@@ -43,7 +44,7 @@ def measure(megabytes: int) -> None:
     tasks = max(1, megabytes // _TASK_MEGABYTES)
     # conmon adds 45 bytes to each line.
     script = f"yes '{_LINE}' | head -n {(_TASK_MEGABYTES << 20) // (len(_LINE) + 46)}; echo {_TEXT}"
-    with Lab.up(f"logs{os.getpid()}", 1, 0) as lab:
+    with new_swarm.up(f"logs{os.getpid()}", 1, 0) as lab:
         node = lab.node("m1")
         archive = node.disk / "flota/log-archive"
         node.flota("swarm", "update", "--log-space", f"{2 * tasks * _TASK_MEGABYTES}m")

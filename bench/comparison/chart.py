@@ -23,15 +23,18 @@ MAIN_ROWS = {
     "machine_memory",
 }
 _COLUMNS, _PANEL_WIDTH, _MARGIN, _LINE = 2, 440, 16, 16
-_BAR_LEFT, _BAR_WIDTH = 92, 180
+_BAR_LEFT, _BAR_WIDTH = 100, 180
 _FLOTA_COLOUR, _PEER_COLOUR, _WORSE_COLOUR, _NOTE_COLOUR = "#1f77b4", "#a6a6a6", "#b3261e", "#555555"
+_COLOURS = {"flota": _FLOTA_COLOUR, "clear": "#8fbbd9"}
 # Ratios that are closer to 1 are within the variation between runs.
 _LEVEL = 1.05
 
 
 def render(results: Results) -> str:
     names = [name for name in results.measured_rows() if name in MAIN_ROWS or _is_lost(results, name)]
-    notes = [f"{results.describe_runs()}. Shorter bars are better. Ratios compare flota with the better peer."]
+    notes = [
+        f"{results.describe_runs()}. Shorter bars are better. Ratios compare flota's defaults with the better peer."
+    ]
     notes += results.versions.values()
     panel_height = (len(results.sides()) + 2) * _LINE
     notes_top = _MARGIN + math.ceil(len(names) / _COLUMNS) * panel_height
@@ -65,7 +68,7 @@ def _panel(results: Results, name: str) -> list[str]:
             drawn.append(_text(_BAR_LEFT, top, "not run", _NOTE_COLOUR))
             continue
         length = _BAR_WIDTH * medians[side] / max(medians.values()) if medians[side] > 0 else 0
-        colour = _FLOTA_COLOUR if side == "flota" else _PEER_COLOUR
+        colour = _COLOURS.get(side, _PEER_COLOUR)
         drawn.append(f'<rect x="{_BAR_LEFT}" y="{top + 1}" width="{length:.1f}" height="12" fill="{colour}"/>')
         drawn.append(_text(_BAR_LEFT + length + 4, top, row.format(medians[side])))
     if ratio := results.compared(name).get("ratio"):

@@ -9,18 +9,16 @@ import time
 
 from bench.comparison import usage
 from bench.processor import lab_seconds
-from bench.workload import Cluster, Swarm, await_counts
+from bench.workload import Cluster, Swarm, await_counts, form
 
 SERVICES = 10
-# Seconds between the start of the last service and the window, and the window's length.
-REST, WINDOW = 30, 30
 
 
 def start(cluster: Cluster) -> None:
     """Boot one machine, and wait until the services run on it."""
     cluster.up(1)
     if isinstance(cluster, Swarm):
-        cluster.init()
+        form(cluster, managers=1)
     cluster.create_on_network("apps", [f"app{number}" for number in range(SERVICES)])
     await_counts(cluster, [SERVICES])
 

@@ -27,14 +27,16 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
+from bench import new_swarm
 from bench.comparison import newest_docker
 from bench.comparison.newest_docker import daemon_command
 from bench.docker_swarm import DockerNode, root_file_system
 from bench.images.registry_lab import REGISTRY, lab_with_registry
+from bench.notes import note
 from bench.processor import children_seconds
-from bench.swarm import note
 from bench.workload import until
 from flota.lab import Lab, LabError, LabNode
 
@@ -158,8 +160,8 @@ def _rounds(app: Application, rounds: int, deploy: Callable[[], float], settle: 
     return statistics.median(took)
 
 
-def _flota(app: Application, rounds: int) -> dict[str, float]:
-    with Lab.up(f"deploy{os.getpid()}", 1, _NODES - 1, encrypts=False) as lab:
+def _flota(side: str, app: Application, rounds: int) -> dict[str, float]:
+    with new_swarm.up(f"deploy{os.getpid()}", 1, _NODES - 1, options=new_swarm.OPTIONS[side]) as lab:
         nodes, m1 = list(lab.nodes.values()), lab.node("m1")
         app.change()
         rows = {"build": app.run(m1, "flota image build -q -t alone .")}
@@ -263,7 +265,9 @@ def _wait(check: Callable[[], bool], what: str) -> None:
         raise RuntimeError(f"not within {_LIMIT:g} s: {what}")
 
 
-SIDES = {"flota": _flota, "swarm": _docker}
+SIDES: dict[str, Callable[[Application, int], dict[str, float]]] = {
+    side: partial(_flota, side) for side in new_swarm.OPTIONS
+} | {"swarm": _docker}
 
 
 def main() -> int:

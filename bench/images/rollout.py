@@ -34,9 +34,10 @@ from bench.flota_swarm import FlotaSwarm
 from bench.images import rollout_image
 from bench.images.registry_lab import REGISTRY, REGISTRY_HOST, REGISTRY_PORT, lab_with_registry
 from bench.images.rollout_image import Layer
+from bench.new_swarm import SIDES
+from bench.notes import note
 from bench.processor import lab_seconds
-from bench.swarm import note
-from bench.workload import Swarm, until
+from bench.workload import MANAGERS, Swarm, form, until
 from flota.lab import Lab, LabError, layout
 from flota.manager.clocks.clock import seconds
 from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
@@ -142,18 +143,13 @@ class Docker(DockerSwarm):
         return [Change(slot, one["State"] == "running", docker_seconds(one["Timestamp"])) for slot, one in statuses]
 
 
-SIDES: dict[str, type[Flota] | type[Docker]] = {"flota": Flota, "swarm": Docker}
-
-
 def measure(side: Side, first: list[Layer], second: list[Layer]) -> dict[str, float]:
     """Measure all rows for one side. Raises RuntimeError, LabError."""
     rows: dict[str, float] = {}
     try:
         side.up(NODES)
         old, new = _fill_registry(side.lab, first, second)
-        side.init()
-        for index in range(1, NODES):
-            side.join(index, manager=index < 3)
+        form(side, MANAGERS)
         _wait(lambda: side.ready() == NODES, "the nodes are ready")
         with _measured(side.lab, rows, "create", sum(layer.size for layer in first)) as began:
             side.deploy(_SERVICE, old)
@@ -226,7 +222,7 @@ def _wait(check: Callable[[], bool], what: str) -> None:
 def table(figures: dict[str, dict[str, float]]) -> str:
     lines = [("", *figures, "ratio", "goal")]
     for row, (what, unit, goal) in ROWS.items():
-        ratio = f"{figures['swarm'][row] / figures['flota'][row]:.1f}" if len(figures) == len(SIDES) else ""
+        ratio = f"{figures['swarm'][row] / figures['flota'][row]:.1f}" if {"flota", "swarm"} <= figures.keys() else ""
         lines.append((what, *(f"{rows[row]:.2f} {unit}".strip() for rows in figures.values()), ratio, goal))
     first, *widths = (max(map(len, column)) for column in zip(*lines, strict=True))
     return "\n".join(
@@ -253,10 +249,10 @@ def main() -> int:
     note(f"the image: {len(first)} layers, {size / 1e6:.0f} MB; unpacked {unpacked / 1e6:.0f} MB in {files} files")
     figures = {}
     try:
-        for name, side in SIDES.items():
+        for name in SIDES:
             if options.only in (None, name):
                 note(name)
-                figures[name] = measure(side(), first, second)
+                figures[name] = measure(Docker() if name == "swarm" else Flota(name), first, second)
     except (LabError, RuntimeError, OSError) as error:
         print(f"bench: {error}", file=sys.stderr)
         return 1

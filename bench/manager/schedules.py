@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 
 import grpc
 
+from bench import new_swarm
 from bench.processor import children_seconds, used_seconds
 from flota.lab import Lab
 from flota.v1.control_pb2 import CreateServiceRequest
@@ -69,7 +70,7 @@ def follow_stacks(lab: Lab, count: int, folder: Path) -> None:
 
 
 def measure(count: int, stacks: int) -> dict[str, float]:
-    with Lab.up(f"b{os.getpid()}", managers=1, workers=1) as lab, TemporaryDirectory() as folder:
+    with new_swarm.up(f"b{os.getpid()}", managers=1, workers=1) as lab, TemporaryDirectory() as folder:
         found = {"empty": idle_percent(lab)}
         create_jobs(lab, count)
         found["schedules"] = idle_percent(lab)

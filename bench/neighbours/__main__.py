@@ -40,6 +40,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from bench import new_swarm
 from bench.neighbours.load import Load
 from bench.neighbours.misbehaviours import MISBEHAVIOURS, STACKS, Misbehaviour, Operator, until
 from flota.lab import Lab
@@ -201,7 +202,7 @@ def run_phase(name: str, misbehaviour: Misbehaviour, operator: Operator, seconds
 def measure(asked: argparse.Namespace) -> Iterator[Row]:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(dir="/var/tmp")))
-        lab = stack.enter_context(Lab.up(f"b{os.getpid()}", managers=1, workers=1, load=[image.archive()]))
+        lab = stack.enter_context(new_swarm.up(f"b{os.getpid()}", managers=1, workers=1, load=[image.archive()]))
         for name in lab.nodes:
             stack.enter_context(small_disk(lab, name, asked.disk, folder))
         m1 = lab.nodes["m1"]

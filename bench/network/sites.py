@@ -11,8 +11,8 @@ Each row is the median of interleaved rounds of one TCP stream from the first ho
     home_nat      to a task on the node behind the NAT
     home_home     to a task on the other home node, through the relay
 
-All nodes share this machine's CPUs. Before the measurement, every task must reach every other task, both before and
-after the first home router changes its address.
+All nodes share this machine's CPUs, so their heartbeats are 5 s apart. Before the measurement, every task must reach
+every other task, both before and after the first home router changes its address.
 """
 
 import argparse
@@ -25,6 +25,7 @@ import time
 from functools import partial
 from itertools import permutations
 
+from bench import new_swarm
 from bench.network.overlay import PLAIN_MTU, PLAIN_PORT
 from bench.network.paths import Way, enter, ratio, serving
 from flota.lab import Lab, cgroups, layout, machine
@@ -130,7 +131,9 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
     sites = ["nat=w1", "home=w2", "home=w3"]
-    with Lab.up(f"b{os.getpid()}", 1, 3, sites=sites, heartbeat=5, forked=True) as lab:
+    with new_swarm.up(
+        f"b{os.getpid()}", 1, 3, sites=sites, options=["--dispatcher-heartbeat", "5s"], forked=True
+    ) as lab:
         measured, all_ways = overlay_ways(lab)
         until_all_answer(all_ways)
         lab.renumber("w2")

@@ -2,9 +2,10 @@
 
     python -m bench.network.tunnels [--idle NODES] [--partition SECONDS]
 
-Needs root. Creates and removes a lab, and switches its swarm between `--node-tunnels always` and `required`. Measures
-one TCP stream between tasks on two nodes, and the time until a ping passes after each of three partitions. With --idle,
-measures the processor time and the packets of an idle node instead. Every node then runs a task with a published port.
+Needs root. Creates a swarm with default settings, and then one with `--no-encrypt-networks`. Measures one TCP stream
+between tasks on two nodes, and the time until a ping passes after each of three partitions. With --idle, measures the
+processor time and the packets of an idle node instead. Every node runs a task with a published port, which is then
+three minutes old.
 """
 
 import argparse
@@ -13,15 +14,16 @@ import subprocess
 import time
 from pathlib import Path
 
+from bench import new_swarm
 from bench.network.paths import Way, enter
 from bench.network.sites import measure, until_all_answer
 from bench.processor import lab_seconds
+from bench.workload import IDLE_AGE
 from flota.lab import Lab
 from tests.cluster.swarm import LabSwarm
 
-# Seconds until the handshakes and keepalives of new tunnels are over, and seconds of an idle measurement.
-_SETTLE, _IDLE = 35, 25
-_POLICIES = {"tunnels": "always", "clear_text": "required"}
+# Seconds of an idle measurement.
+_IDLE = 25
 
 
 def start_tasks(lab: Lab) -> Way:
@@ -33,7 +35,6 @@ def start_tasks(lab: Lab) -> Way:
     with LabSwarm(lab) as swarm:
         names = {node.id: name for name, node in swarm.nodes().items()}
         tasks = {names[task.node_id]: task for task in swarm.tasks("idle")}
-        print(f"WireGuard: {swarm.nodes()['m1'].description.wireguard}")
     client, server = (f"{lab.nodes[node].run_directory}/flota/netns/{tasks[node].id}" for node in ("w1", "m1"))
     [address] = [one.addresses[0] for one in tasks["m1"].networks if one.network_id == network_id]
     return Way("stream", client, server, address.partition("/")[0])
@@ -62,7 +63,7 @@ def idle(lab: Lab) -> str:
         lines = (line for node in workers for line in Path(f"/proc/{node.pid}/net/dev").read_text().splitlines())
         return seconds, sum(int(line.split()[10]) for line in lines if line.split()[0] == "eth0:")
 
-    time.sleep(_SETTLE)
+    time.sleep(IDLE_AGE)
     before = totals()
     time.sleep(_IDLE)
     seconds, packets = ((new - old) / len(workers) / _IDLE for old, new in zip(before, totals(), strict=True))
@@ -74,12 +75,11 @@ def main() -> None:
     parser.add_argument("--idle", type=int, metavar="NODES", help="measure an idle swarm of this size")
     parser.add_argument("--partition", type=float, default=20, help="the seconds of a partition (default 20)")
     options = parser.parse_args()
-    with Lab.up(f"b{os.getpid()}", 1, (options.idle or 2) - 1, forked=True) as lab:
-        # A partition must not replace the tasks.
-        lab.nodes["m1"].flota("swarm", "update", "--lost-after", "never")
-        way = start_tasks(lab)
-        for name, policy in _POLICIES.items():
-            lab.nodes["m1"].flota("swarm", "update", "--node-tunnels", policy)
+    for name, init_options in new_swarm.OPTIONS.items():
+        with new_swarm.up(f"b{os.getpid()}", 1, (options.idle or 2) - 1, options=init_options, forked=True) as lab:
+            # A partition must not replace the tasks.
+            lab.nodes["m1"].flota("swarm", "update", "--lost-after", "never")
+            way = start_tasks(lab)
             until_all_answer([way])
             if options.idle:
                 print(f"{name}: {idle(lab)}", flush=True)

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
+from bench import new_swarm
 from flota.lab import Lab, LabNode
 from flota.v1.control_pb2 import GetTaskRequest
 from flota.v1.objects_pb2 import Task
@@ -170,7 +171,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.watch:
         watch(options.watch)
-    with Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab:
+    with new_swarm.up(f"b{os.getpid()}", managers=1, workers=2) as lab:
         found = measure(lab, options.rounds)
     print(
         f"load {os.getloadavg()[0]:.1f}, {len(found)} tasks killed; until none of three nodes leads there any longer:"

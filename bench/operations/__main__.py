@@ -1,6 +1,6 @@
 """The processor time of everyday operations, beside Docker's: `python -m bench.operations`, as root.
 
-Each operation of catalog.py runs through each of flota's interfaces that has it, at a usual size and at ten times that.
+Each operation of catalog.py runs through each of flota's interfaces that has it, at a usual size and at a large one.
 Each side and size has a new swarm of one node with default settings. The peer is Docker's client on Docker Swarm.
 
 A figure is the processor time of the command and of the node's cgroup, until the node is quiet again. It is the median
@@ -15,11 +15,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+from bench.notes import note
 from bench.operations import fixtures, table
 from bench.operations.catalog import DASHBOARD, OPERATIONS, PEER, Operation
 from bench.operations.scene import Scene, Seconds, on_docker, on_flota
 from bench.operations.table import BEFORE, FLOTA, SCALES, Figures
-from bench.swarm import note
+from bench.processor import compile_bytecode
 
 _ROOT = Path(__file__).resolve().parents[2]
 _RUNS, _ENOUGH_SECONDS = 3, 1.0
@@ -29,7 +30,7 @@ def measure(scene: Scene, operation: Operation, interface: str) -> Seconds:
     """Return the median run. Raises RuntimeError if a script fails, or if its output lacks the expected text."""
     for fixture in (*operation.size.fixtures, *([fixtures.dashboard] if interface == DASHBOARD else [])):
         scene.need(fixture)
-    script, size = operation.scripts[interface], str(operation.size.usual * scene.scale)
+    script, size = operation.scripts[interface], str(operation.size.at(scene.scale))
     if operation.repeats:
         scene.run(f"{operation.before}\n{script}", size=size)
     runs: list[Seconds] = []
@@ -106,8 +107,7 @@ def main() -> int:
     else:
         # Treat SIGTERM like Ctrl-C, so that the lab is removed.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
-        # Precompile the bytecode, as an installation does.
-        subprocess.run([sys.executable, "-m", "flota.base.bytecode"], check=True)
+        compile_bytecode()
         sides = options.side or [*([BEFORE] if options.before else []), FLOTA, PEER]
         # The sides alternate, because a machine's speed can vary over time.
         results = [measure_side(side, scale, options, figures) for scale in options.scale or SCALES for side in sides]

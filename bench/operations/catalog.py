@@ -16,11 +16,16 @@ type Fixture = Callable[[Scene], None]
 
 
 class Size(NamedTuple):
-    """What grows tenfold, and the fixtures that create it."""
+    """What grows with the scale, and the fixtures that create it."""
 
     usual: int
     unit: str
     fixtures: tuple[Fixture, ...]
+    # The large size, unless it is ten times the usual one.
+    large: int = 0
+
+    def at(self, scale: int) -> int:
+        return self.large if self.large and scale > 1 else self.usual * scale
 
 
 class Operation(NamedTuple):
@@ -70,6 +75,12 @@ def _page(path: str) -> dict[str, str]:
     return {DASHBOARD: f"curl -fsS --compressed -b cookies $dashboard{path}"}
 
 
+def _form(path: str, *fields: str) -> str:
+    """Return the script that submits a form, and loads the page that follows. The shell expands the fields."""
+    data = " ".join(f'--data-urlencode "{field}"' for field in ("csrf=$csrf", *fields))
+    return f"curl -fsSL --compressed -b cookies {data} $dashboard{path}"
+
+
 _SERVICES = Size(f.SERVICES, "services", (f.stack,))
 _BOX = Size(f.SERVICES, "services", (f.stack, f.box))
 _OBJECTS = Size(f.OBJECTS, "of each", (f.objects,))
@@ -78,12 +89,19 @@ _LINES = Size(f.LINES, "lines", (f.log,))
 _BYTES = Size(f.MEGABYTES, "MB", (f.payload,))
 _FILES = Size(f.COPIED_FILES, "files", (f.payload,))
 _IMAGE = Size(f.MEGABYTES, "MB", (f.image,))
+_WRITTEN = Size(f.WRITTEN_FILES[0], "files", (f.writer,), f.WRITTEN_FILES[1])
+_LARGE_STACK = Size(f.LARGE_STACK, "services", (f.large_stack,))
 _COMPLETION = {
     COMMAND: "_FLOTA_COMPLETE=bash_complete COMP_WORDS='flota service ps app' COMP_CWORD=3 flota | grep app_s1",
     # Docker offers the IDs of the services.
     PEER: "docker __complete service ps app",
 }
 _DEPLOY = "stack deploy --resolve-image never"
+_DEPLOY_LARGE = f"{_DEPLOY} -c large.yml large"
+# Docker's client would wait for each service in turn.
+_DEPLOYS_LARGE = {COMMAND: f"flota {_DEPLOY_LARGE}", PEER: f"docker {_DEPLOY} --detach -c large.yml large"}
+_HAS_LARGE = f"$cli service inspect large_s0 || $cli {_DEPLOY} -c large.yml large"
+_CHANGE_ALL = 'sed -i "s/every [0-9]*/every $(date +%N)/g" large.yml'
 _JOB = "service create --no-resolve-image --name job --mode replicated-job --replicas $size --max-concurrent 10"
 
 
@@ -214,5 +232,99 @@ OPERATIONS = (
         {COMMAND: f"flota {_JOB} busybox true"},
         before=_remove("service", "job"),
         without_daemons=COMMAND,
+    ),
+    Operation(
+        "the form for a user with a quota",
+        _OBJECTS,
+        {DASHBOARD: _form("/users", "name=u$(date +%N)", "role=operator", "stacks=app", "max_cpus=2")},
+        "flota context add",
+    ),
+    Operation(
+        "the forms that add and remove a notifier",
+        _SERVICES,
+        {
+            DASHBOARD: _form("/notifications", "name=chat", "secret_url=json://127.0.0.1/", "on_deployed=on")
+            + f"; {_form('/notifications/chat/remove')}"
+        },
+        "Notifier chat is removed",
+    ),
+    Operation(
+        "the form for a backup target",
+        _OBJECTS,
+        {
+            DASHBOARD: _form(
+                "/backup-targets",
+                *("name=new", "url=$PWD/target", "secret_password=bench", "secret_repeated=bench", "has_copy=on"),
+            )
+        },
+        "the leader can use it",
+        before="flota backup target rm new || true; rm -rf target; mkdir target",
+    ),
+    Operation(
+        "the form for a backup plan",
+        Size(f.SERVICES, "services", (f.stack, f.backup_target)),
+        {DASHBOARD: _form("/resources/volumes/kept/plans", "service=keeper", "to=disk", "schedule=@yearly")},
+        "has a plan",
+        before=f"{_remove('service', 'keeper')}; flota service create {f.QUICK} --name keeper {f.KEEPER}",
+    ),
+    Operation(
+        "the form that follows a repository, up to its plan",
+        Size(f.SERVICES, "services", (f.repository,)),
+        {DASHBOARD: _form("/follow", "name=followed", "url=$repository", "branch=main")},
+        "followed_s1",
+    ),
+    Operation(
+        "the editor's form with variables, up to its plan",
+        Size(f.SERVICES, "services", (f.file_with_variables,)),
+        {DASHBOARD: _form("/plan", "name=edited", "new=1", "text@variables.yml", "secret_PASSWORD=bench")},
+        "edited_s1",
+    ),
+    Operation(
+        "a bare `stack deploy` of a new project with data folders",
+        Size(f.BARE_SERVICES, "services", (f.bare_project,)),
+        {
+            COMMAND: f"cd $(cat name); flota {_DEPLOY}",
+            PEER: f"""cd $(cat name); seq -f data/s%g $size | xargs mkdir -p
+                docker {_DEPLOY} --detach=false -c compose.yaml ${{PWD##*/}}""",
+        },
+        before="[ ! -e name ] || $cli stack rm $(cat name); date +bare%N >name; cp -r bare $(cat name)",
+    ),
+    Operation(
+        "a restart of a service with written files",
+        _WRITTEN,
+        {COMMAND: "flota service update --quiet --force writer", PEER: "docker service update --quiet --force writer"},
+    ),
+    Operation(
+        "a new image for a service with written files",
+        _WRITTEN,
+        dict.fromkeys((COMMAND, PEER), "$cli service update --quiet --no-resolve-image --image $(cat tag) writer"),
+        before=f.NEW_WRITER_IMAGE,
+    ),
+    Operation(
+        "one changed project file beside written files",
+        _WRITTEN._replace(fixtures=(f.shipped_writer,)),
+        {COMMAND: f"flota {_DEPLOY} -c uploads/compose.yml uploads"},
+        before="date +%N >uploads/site/0/0",
+    ),
+    Operation(
+        "a large stack's first deploy",
+        _LARGE_STACK,
+        _DEPLOYS_LARGE,
+        before="if $cli service inspect large_s0; then $cli stack rm large; fi",
+    ),
+    Operation(
+        "a large stack, one changed service",
+        _LARGE_STACK,
+        _DEPLOYS_LARGE,
+        before=f'{_HAS_LARGE}; sed -i "s/first [0-9]*/first $(date +%N)/" large.yml',
+    ),
+    Operation(
+        "a large stack, all services changed", _LARGE_STACK, _DEPLOYS_LARGE, before=f"{_HAS_LARGE}; {_CHANGE_ALL}"
+    ),
+    Operation(
+        "a large stack's rollback",
+        _LARGE_STACK,
+        {COMMAND: "flota stack rollback large"},
+        before=f"{_HAS_LARGE}; {_CHANGE_ALL}; flota {_DEPLOY_LARGE}",
     ),
 )

@@ -41,7 +41,7 @@ def render(figures: Figures) -> str:
                 (own / other for own, other in zip((usual, large), peer, strict=True) if own and other), default=0
             )
             growth = large / usual if usual and large else 0
-            size = "; ".join(f"{operation.size.usual * scale:,}" for scale in SCALES) + f" {operation.size.unit}"
+            size = "; ".join(f"{operation.size.at(scale):,}" for scale in SCALES) + f" {operation.size.unit}"
             cells = [operation.name, interface, size, *map(_cell, (*columns, peer)), f"{ratio:.1f}" if ratio else ""]
             rows.append((ratio, growth, cells))
     header = ["operation", "through", "sizes", *sides, PEER, "ratio"]

@@ -20,12 +20,13 @@ import sys
 import tempfile
 from pathlib import Path
 
+from bench import new_swarm
 from bench.replication import results
 from bench.replication.example import Example, StepFailed
 from bench.replication.postgres import Postgres
 from bench.replication.redis import Redis
 from bench.replication.swarm import MANAGERS, Swarm
-from flota.lab import Lab, LabError
+from flota.lab import LabError
 
 EXAMPLES: dict[str, type[Example]] = {"postgres": Postgres, "redis": Redis}
 
@@ -35,7 +36,7 @@ def run(name: str, chosen: list[str], *, as_json: bool) -> list[str]:
     workers = 1 + EXAMPLES[name].spare_nodes
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as folder,
-        Lab.up(f"b{os.getpid()}", len(MANAGERS), workers) as lab,
+        new_swarm.up(f"b{os.getpid()}", len(MANAGERS), workers) as lab,
     ):
         example = EXAMPLES[name](Swarm(lab, Path(folder)))
         steps = {step.name: step for step in example.steps()}

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import ClassVar, NamedTuple
 
+from bench.notes import note
 from bench.replication.results import Result
 from bench.replication.swarm import MANAGERS, Swarm, wait_until
 from bench.replication.writes import Writes
-from bench.swarm import note
 from flota.lab import LabError
 
 _POWER_OFF_SECONDS = 5

@@ -4,9 +4,9 @@ import re
 import time
 from datetime import UTC, datetime
 
+from bench.notes import note
 from bench.replication.example import Example, StepFailed
 from bench.replication.swarm import MANAGERS
-from bench.swarm import note
 
 # In seconds. A Sentinel hears of a failover within two.
 _BETWEEN_LINKS = 6

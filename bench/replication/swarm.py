@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from bench.notes import note
 from bench.replication import base_image
 from bench.replication.guide import ROOT, Guide
-from bench.swarm import note
 from flota.lab import Lab, LabError, LabNode
 
 MANAGERS = ("m1", "m2", "m3")

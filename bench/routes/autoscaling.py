@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from bench import new_swarm
 from flota.lab import Lab
 
 GOAL = 10.0
@@ -65,7 +66,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     asked = parser.parse_args()
     os.environ["PATH"] = os.pathsep.join((os.environ["PATH"], str(_CACHE), "/usr/sbin"))
-    with Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab:
+    with new_swarm.up(f"b{os.getpid()}", managers=1, workers=2) as lab:
         # Spread the load increases over the two-second interval between a node's reports.
         found = [one_round(lab, f"web{number}", _CALM + 2 * number / asked.rounds) for number in range(asked.rounds)]
     median = statistics.median(found)

@@ -12,6 +12,7 @@ import statistics
 import time
 from pathlib import Path
 
+from bench import new_swarm
 from flota.lab import Lab
 
 HOST = "shop.example.com"
@@ -49,7 +50,7 @@ def until_asleep(lab: Lab) -> None:
 
 def measure() -> list[float]:
     """Return each round's time to the first response, in seconds."""
-    lab = Lab.up(f"b{os.getpid()}", managers=1, workers=2)
+    lab = new_swarm.up(f"b{os.getpid()}", managers=1, workers=2)
     try:
         flags = ("--name", "web", "--route", HOST, "--port", "8080", "--sleep-after", "1s", "--init")
         lab.nodes["m1"].flota("service", "create", *flags, *_PROGRAM)

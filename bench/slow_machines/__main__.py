@@ -27,11 +27,13 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
+from bench import new_swarm
 from bench.comparison import newest_docker
 from bench.docker_swarm import DockerNode, root_file_system
-from bench.slow_machines.api_swarm import SIDES, raft_term
+from bench.new_swarm import SIDES
+from bench.notes import note
+from bench.slow_machines.api_swarm import raft_term
 from bench.slow_machines.slow_syncs import SlowSyncs
-from bench.swarm import note
 from bench.workload import until
 from flota.lab import Lab, LabError, layout, machine
 from tests.cluster.lines.queueing import Line
@@ -83,7 +85,7 @@ class Trial:
         """Run a command outside the node, so that the client itself is not throttled."""
         node = self.lab.nodes[self.client]
         program = [str(newest_docker.client()), "-H", f"unix://{node.run_directory}/docker.sock"]
-        if self.side == "flota":
+        if self.side != "swarm":
             program = [str(Path(sys.executable).with_name("flota")), "-H", node.host]
         argv = ["timeout", str(_COMMAND_TIMEOUT), *program, *shlex.split(command)]
         return subprocess.run(argv, input=input, capture_output=True, text=True, check=False)
@@ -106,7 +108,7 @@ class Trial:
 
     def add_database(self) -> None:
         """Start a task with a volume. Only flota has leases."""
-        lease = ",copies=2,on-loss=copy" if self.side == "flota" else ""
+        lease = ",copies=2,on-loss=copy" if self.side != "swarm" else ""
         self.must(f"service create -q --name db --mount source=data,target=/data{lease} {_SLEEPER}")
 
     def start(self) -> None:
@@ -197,7 +199,7 @@ def _processor(trial: Trial, percent: float) -> Outcome:
         return json.dumps({"version": "3.8", "services": {f"s{number}": service for number in range(10)}})
 
     # Docker's deploy does not wait for its tasks.
-    detach = "--detach" if trial.side == "flota" else ""
+    detach = "--detach" if trial.side != "swarm" else ""
     deploy = f"stack deploy {detach} --resolve-image never -c - shop"
     trial.must(deploy, stack(0))
     until(lambda: trial.must("stack services shop").count("1/1") == 10)
@@ -252,17 +254,18 @@ def _booted(side: str) -> Iterator[tuple[Lab, Machines]]:
 
         def furnish(root: Path) -> None:
             for node in _MANAGERS:
-                disks[node] = Disk(folder / node, root / node / ("flota" if side == "flota" else "docker"))
+                disks[node] = Disk(folder / node, root / node / ("flota" if side != "swarm" else "docker"))
                 disks[node].mount()
 
-        command = [] if side == "flota" else ["/bin/sh", "-c", newest_docker.daemon_command(name)]
+        command = [] if side != "swarm" else ["/bin/sh", "-c", newest_docker.daemon_command(name)]
         lab = stack.enter_context(Lab.up(name, len(_MANAGERS), 0, command=command, furnish=furnish))
         for disk in disks.values():
             stack.callback(disk.unmount)
         stack.callback(machine.kill, name)
         use_loss_based_congestion_control(lab)
-        if side == "flota":
-            lab._form([], swarm=True, heartbeat=0, say=lambda _: None, encrypts=False)
+        if side != "swarm":
+            new_swarm.load_images(lab)
+            new_swarm.form(lab, new_swarm.OPTIONS[side])
         else:
             _form_docker_swarm([DockerNode(node) for node in lab.nodes.values()])
         yield lab, Machines(lab, folder, disks)

@@ -1,4 +1,4 @@
-"""A swarm of flota or of Docker that is driven through Docker's API alone, so that both get the very same calls."""
+"""A swarm of flota or of Docker that, once created, is driven through Docker's API, so that both get the same calls."""
 
 import os
 import re
@@ -14,12 +14,13 @@ import docker
 from docker import types
 from docker.errors import DockerException
 
+from bench import new_swarm
 from bench.comparison import newest_docker
 from bench.docker_swarm import NO_PULL
 from flota.lab import Lab, busybox
 from tests.cluster.lines.relay import use_loss_based_congestion_control
+from tests.cluster.swarm import LabSwarm
 
-SIDES = {"flota": "flota", "swarm": "Docker Swarm"}
 # Seconds for each call, and for each step of a trial.
 STEP_TIMEOUT = 60
 # What a call raises if it is refused or gets no answer.
@@ -61,8 +62,14 @@ class ApiSwarm:
         self.clients = clients
         self.api = clients["m1"]
 
-    def init(self) -> None:
-        self.api.init_swarm(advertise_addr=self.lab.nodes["m1"].address)
+    def init(self, side: str) -> None:
+        if side == "swarm":
+            self.api.init_swarm(advertise_addr=self.lab.nodes["m1"].address)
+        else:
+            with LabSwarm(self.lab) as swarm:
+                request = new_swarm.init_request(self.lab, new_swarm.OPTIONS[side])
+                swarm.local("m1").Init(request, timeout=STEP_TIMEOUT)
+            new_swarm.report_settings(self.lab)
         self.api.create_network(_NETWORK, driver="overlay")
 
     def join(self, node: str) -> None:
@@ -123,8 +130,8 @@ class ApiSwarm:
 def booted(side: str, managers: int, workers: int) -> Iterator[ApiSwarm]:
     """Boot machines that all have the image. Only m1 is a member of the swarm so far."""
     name = f"line{os.getpid()}"
-    command = [] if side == "flota" else ["/bin/sh", "-c", f"{NO_PULL} {newest_docker.daemon_command(name)}"]
-    socket = "flota/docker.sock" if side == "flota" else "docker.sock"
+    command = [] if side != "swarm" else ["/bin/sh", "-c", f"{NO_PULL} {newest_docker.daemon_command(name)}"]
+    socket = "flota/docker.sock" if side != "swarm" else "docker.sock"
     with ExitStack() as stack:
         lab = stack.enter_context(Lab.up(name, managers, workers, swarm=False, command=command, forked=True))
         use_loss_based_congestion_control(lab)
@@ -134,13 +141,10 @@ def booted(side: str, managers: int, workers: int) -> Iterator[ApiSwarm]:
             clients[node.name] = stack.enter_context(client)
             require(client.ping, f"the daemon of {node.name} answers")
             # A lab of flota's daemons has loaded the image itself.
-            if side != "flota":
+            if side == "swarm":
                 _load_image(client)
         swarm = ApiSwarm(lab, clients)
-        swarm.init()
-        if side == "flota":
-            # Docker sends clear text, and its API has no such setting.
-            lab.nodes["m1"].flota("swarm", "update", "--node-tunnels", "required")
+        swarm.init(side)
         yield swarm
 
 

@@ -8,8 +8,8 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple
 
+from bench.notes import note
 from bench.slow_machines.api_swarm import API_ERRORS, ApiSwarm, booted, formed, happens, raft_term, require
-from bench.swarm import note
 from tests.cluster.lines.queueing import Line
 from tests.cluster.lines.relay import SlowLines, slow_lines
 

@@ -36,15 +36,16 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+from bench import new_swarm
 from bench.comparison import newest_docker
-from bench.slow_machines.api_swarm import API_ERRORS, SIDES
-from bench.slow_machines.lan import install
+from bench.new_swarm import SIDES
+from bench.notes import note
+from bench.releases import install
+from bench.slow_machines.api_swarm import API_ERRORS
 from bench.slow_machines.line_shares import shares
 from bench.slow_machines.line_trials import Trial, Verdict, manager_trials, monthly_bytes, worker_trials
-from bench.swarm import note
 from flota.lab import LabError
 from tests.cluster.lines.queueing import Line
-from tests.released import disks
 
 _BASE_ROUND_TRIP = 0.05
 _BYTES, _SHARES = "bytes", "shares"
@@ -142,7 +143,7 @@ def _print_shares(release: str | None, seconds: float) -> None:
         environment = install(Path(folder, "release"), release) if release else Path(sys.prefix)
         _print_row("kB/s", "flota", "the other upload")
         _print_row(*["---"] * 3)
-        for title, rates in shares(lambda: disks.lab_of(environment, name, 1, 1), seconds):
+        for title, rates in shares(lambda: new_swarm.up(name, 1, 1, environment=environment), seconds):
             _print_row(title, *(f"{rate / 1000:,.0f}" for rate in rates))
 
 

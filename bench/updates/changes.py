@@ -18,7 +18,8 @@ from pathlib import Path
 
 import grpc
 
-from bench.swarm import note
+from bench import new_swarm
+from bench.notes import note
 from bench.updates import load
 from bench.workload import until
 from flota.lab import Lab
@@ -71,7 +72,7 @@ def measure() -> Results:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as name:
         folder = Path(name)
         _prepare(folder)
-        with Lab.up(f"b{os.getpid()}", managers=1, workers=len(_WORKERS)) as lab:
+        with new_swarm.up(f"b{os.getpid()}", managers=1, workers=len(_WORKERS)) as lab:
             _deploy(lab, folder)
             start = time.time()
             for change in _changes(lab):

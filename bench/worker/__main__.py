@@ -25,7 +25,7 @@ from pathlib import Path
 
 import structlog
 
-from bench.swarm import note
+from bench.notes import note
 from bench.worker.docker_worker import DockerWorker, private_mib_of
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import IpamConfig, NetworkAttachment, Peer, TaskState

@@ -14,9 +14,10 @@ import tempfile
 import time
 from pathlib import Path
 
+from bench import new_swarm
+from bench.notes import note
 from bench.processor import lab_seconds
-from bench.swarm import note
-from flota.lab import Lab, LabError
+from flota.lab import LabError
 
 _LIMIT = 1800.0
 _FILE_BYTES, _IN_DIRECTORY = 2048, 100
@@ -69,7 +70,7 @@ def measure(count: int) -> dict[str, tuple[float, float]]:
     """Return the wall time and CPU time of each row, in seconds. Raises LabError, OSError."""
     rows = {}
     # Lab nodes share the host's /var/tmp.
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, Lab.up(f"files{os.getpid()}", 1, 1) as lab:
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, new_swarm.up(f"files{os.getpid()}", 1, 1) as lab:
         _fill(Path(folder), count)
 
         def run(script: str) -> None:

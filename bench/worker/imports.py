@@ -25,8 +25,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 
+from bench import new_swarm
 from bench.worker.volumes import Row, large_files, small_files, timed
-from flota.lab import Lab, LabNode
+from flota.lab import LabNode
 from flota.specs.syntax.units import format_size, parse_size
 
 _POLL = 0.05
@@ -122,7 +123,7 @@ def main() -> None:
     cases += [(f"{count} files", small_files(int(count))) for count in options.files.split(",") if count]
     if shutil.which("rsync") is None:
         raise SystemExit("rsync is needed: apt-get install rsync")
-    with Lab.up(f"imports{os.getpid()}", 1, 0) as lab:
+    with new_swarm.up(f"imports{os.getpid()}", 1, 0) as lab:
         node = lab.node("m1")
         for number, (words, fill) in enumerate(cases):
             row = _measure(node, f"data{number}", fill, with_archives=not options.no_archives)

@@ -31,9 +31,9 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
+from bench import new_swarm
 from flota.lab import Lab
 from flota.specs.syntax.units import format_size, parse_size
-from tests.cluster.labs import lab_up
 from tests.cluster.stacks.docker_host import PSQL, DockerHost
 from tests.cluster.waiting import wait_until
 
@@ -189,7 +189,7 @@ def main() -> None:
     # The client is the machine's own psql.
     subprocess.run(["psql", "--version"], check=True, capture_output=True)
     for size in map(parse_size, arguments.database.split(",")):
-        with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch, lab_up(1, 0, forked=False) as lab:
+        with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch, new_swarm.up(f"b{os.getpid()}", 1, 0) as lab:
             print(json.dumps(measure(lab, Path(scratch), size)), flush=True)
 
 

@@ -4,7 +4,7 @@
 
 The lab has two nodes and a volume that an idle task mounts. The baseline is `rsync -aHAXS` to an rsync daemon on the
 other node, without encryption, followed by a sync of the target's disk. flota also encrypts, verifies and syncs. The
-source disk is synced before both. Rows:
+source disk is synced before both. The side "flota" has default settings, and "clear" has `--no-encrypt-networks`. Rows:
 
     rsync_s, move_s     the first copy; for flota, the whole `flota volume move` including the task's restart
     again_rsync_s       a second rsync, with nothing changed
@@ -29,6 +29,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from bench import new_swarm
 from flota.lab import Lab, LabNode
 from flota.specs.syntax.units import format_size, parse_size
 
@@ -198,6 +199,21 @@ def _database(lab: Lab, image: str, size: int) -> Iterator[Row]:
         yield {"to": node, "move_s": took, "away_s": away, "gap_s": gap, "balanced": balanced == "t"}
 
 
+def _rows(
+    lab: Lab, cases: list[tuple[str, Callable[[Path], None]]], options: argparse.Namespace
+) -> Iterator[tuple[str, Row]]:
+    if cases:
+        _start_rsync(lab.node("w1"))
+    for number, (words, fill) in enumerate(cases):
+        yield words, _beside_rsync(lab, f"data{number}", fill)
+    for count in filter(None, options.idle_files.split(",")):
+        yield f"{count} idle files", _beside_idle_files(lab, f"idle{count}", int(count))
+    if options.postgres:
+        size = parse_size(options.database)
+        for row in _database(lab, options.postgres_name, size):
+            yield f"PostgreSQL, {format_size(size)}", row
+
+
 def main() -> None:
     """Print one line of JSON for each measurement."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -207,6 +223,7 @@ def main() -> None:
     parser.add_argument("--postgres", type=Path, metavar="FILE", help="an archive as `docker save` makes it")
     parser.add_argument("--postgres-name", default="postgres:15", metavar="IMAGE")
     parser.add_argument("--database", default="1g", metavar="SIZE")
+    parser.add_argument("--only", choices=list(new_swarm.OPTIONS), help="one side only")
     options = parser.parse_args()
     sizes = [parse_size(one) for one in options.bytes.split(",") if one]
     cases = [(format_size(size), large_files(size)) for size in sizes]
@@ -214,18 +231,10 @@ def main() -> None:
     if cases and shutil.which("rsync") is None:
         raise SystemExit("rsync is needed: apt-get install rsync")
     images = [options.postgres] if options.postgres else []
-    with Lab.up(f"volumes{os.getpid()}", 1, 1, images, encrypts=False) as lab:
-        if cases:
-            _start_rsync(lab.node("w1"))
-        for number, (words, fill) in enumerate(cases):
-            print(json.dumps({"volume": words} | _beside_rsync(lab, f"data{number}", fill)), flush=True)
-        for count in filter(None, options.idle_files.split(",")):
-            row = _beside_idle_files(lab, f"idle{count}", int(count))
-            print(json.dumps({"volume": f"{count} idle files"} | row), flush=True)
-        if options.postgres:
-            size = parse_size(options.database)
-            for row in _database(lab, options.postgres_name, size):
-                print(json.dumps({"volume": f"PostgreSQL, {format_size(size)}"} | row), flush=True)
+    for side in [options.only] if options.only else new_swarm.OPTIONS:
+        with new_swarm.up(f"volumes{os.getpid()}", 1, 1, images, new_swarm.OPTIONS[side]) as lab:
+            for words, row in _rows(lab, cases, options):
+                print(json.dumps({"side": side, "volume": words} | row), flush=True)
 
 
 if __name__ == "__main__":

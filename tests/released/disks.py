@@ -6,11 +6,10 @@ import sys
 import sysconfig
 import tomllib
 import venv
-from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from flota.lab import Lab, busybox, layout
+from flota.lab import Lab, busybox
 from tests.cluster.labs import fork_commands
 from tests.needs import lacking
 from tests.released.versions import COMMITS
@@ -93,23 +92,6 @@ def release(directory: Path, version: str, *, with_tests: bool = False) -> Path:
     )
     command.chmod(0o755)
     return environment
-
-
-def lab_of(environment: Path, name: str, managers: int, workers: int, load: Sequence[Path] = ()) -> Lab:
-    """Form a swarm whose nodes all run the flota of `environment`, without the tunnels that older ones lack."""
-
-    def install(disks: Path) -> None:
-        for node in Lab.find(name).nodes:
-            (disks / node).mkdir()
-            layout.set_interpreter(disks / node, environment / "bin/python")
-
-    lab = Lab.up(name, managers, workers, furnish=install)
-    try:
-        lab._form(load, swarm=True, heartbeat=0, say=lambda line: None, encrypts=False)
-    except BaseException:
-        lab.down()
-        raise
-    return lab
 
 
 def _share_bytecode(source: Path, cache: Path) -> None:

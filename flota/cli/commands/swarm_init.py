@@ -52,23 +52,7 @@ _LARGEST_PEM = 1 << 20
 @with_session
 async def init(session: Session, /, form: str | None, **flags: Any) -> None:
     """Create a swarm; this node becomes its first manager."""
-    _check(flags)
-    request = InitRequest(
-        advertise_address=checked_address("--advertise-addr", flags["advertise_addr"]),
-        listen_address=checked_address("--listen-addr", flags["listen_addr"], add_port=True),
-        data_path_address=flags["data_path_addr"] or "",
-        data_path_port=flags["data_path_port"],
-        availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{flags['availability'].upper()}"),
-        address_pools=flags["default_addr_pool"],
-        subnet_length=flags["default_addr_pool_mask_length"],
-        force_new_cluster=flags["force_new_cluster"],
-    )
-    apply_settings(request.spec, read_settings(SWARM_SETTINGS, flags))
-    if flags["encrypt_networks"] is False and not flags["force_new_cluster"]:
-        request.spec.node_tunnels = request.spec.node_tunnels or NodeTunnels.NODE_TUNNELS_REQUIRED
-    if flags["ca_cert"]:
-        request.spec.ca.signing_certificate = read_content(flags["ca_cert"], "root", _LARGEST_PEM)
-        request.spec.ca.signing_key = read_content(flags["ca_key"], "root", _LARGEST_PEM)
+    request = request_of(flags)
     session.require_one_node()
     answer = await session.local.Init(request)
     for warning in answer.warnings:
@@ -90,6 +74,28 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
     )
     if answer.unlock_key:
         echo(*unlock_words(answer.unlock_key))
+
+
+def request_of(flags: dict[str, Any]) -> InitRequest:
+    """Return the request for the command's parsed flags. Raises BadFlag."""
+    _check(flags)
+    request = InitRequest(
+        advertise_address=checked_address("--advertise-addr", flags["advertise_addr"]),
+        listen_address=checked_address("--listen-addr", flags["listen_addr"], add_port=True),
+        data_path_address=flags["data_path_addr"] or "",
+        data_path_port=flags["data_path_port"],
+        availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{flags['availability'].upper()}"),
+        address_pools=flags["default_addr_pool"],
+        subnet_length=flags["default_addr_pool_mask_length"],
+        force_new_cluster=flags["force_new_cluster"],
+    )
+    apply_settings(request.spec, read_settings(SWARM_SETTINGS, flags))
+    if flags["encrypt_networks"] is False and not flags["force_new_cluster"]:
+        request.spec.node_tunnels = request.spec.node_tunnels or NodeTunnels.NODE_TUNNELS_REQUIRED
+    if flags["ca_cert"]:
+        request.spec.ca.signing_certificate = read_content(flags["ca_cert"], "root", _LARGEST_PEM)
+        request.spec.ca.signing_key = read_content(flags["ca_key"], "root", _LARGEST_PEM)
+    return request
 
 
 def _check(flags: dict[str, Any]) -> None:
