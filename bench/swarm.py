@@ -10,8 +10,8 @@ The side "flota" has default settings. The peers do not encrypt their tasks' tra
 
 The last two parts run for all sides at the same time, so that they wait only once for their tasks to age.
 
-"ratio" is the better peer's figure divided by that of flota's defaults. "limit" is the lower bound for a row's container
-operations, measured in flota's lab by bench/container_baseline.py.
+"ratio" is the better peer's figure divided by that of flota's defaults. "limit" is the lower bound for a row's
+container operations, measured in flota's lab by bench/container_baseline.py.
 
 A task counts as running from the time that the managers store, because polling would slow down what is measured. Memory
 is read after at least 12 seconds without work: shared pages count by their proportional share (Pss_Anon), and mapped

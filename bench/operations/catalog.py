@@ -254,11 +254,11 @@ OPERATIONS = (
         {
             DASHBOARD: _form(
                 "/backup-targets",
-                *("name=new", "url=$PWD/target", "secret_password=bench", "secret_repeated=bench", "has_copy=on"),
+                *("name=new", "url=$(cat target)", "secret_password=bench", "secret_repeated=bench", "has_copy=on"),
             )
         },
         "the leader can use it",
-        before="flota backup target rm new || true; rm -rf target; mkdir target",
+        before="flota backup target rm new || true; mktemp -d -p $PWD >target",
     ),
     Operation(
         "the form for a backup plan",

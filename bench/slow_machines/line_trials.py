@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from bench.notes import note
 from bench.slow_machines.api_swarm import API_ERRORS, ApiSwarm, booted, formed, happens, raft_term, require
+from bench.workload import IDLE_AGE
 from tests.cluster.lines.queueing import Line
 from tests.cluster.lines.relay import SlowLines, slow_lines
 
@@ -19,7 +20,7 @@ _MANAGERS = ("m1", "m2", "m3")
 _DROP = 5
 # Seconds after which either system has replaced the tasks of a node that it has lost.
 _AFTERMATH = 25
-# Seconds in which the effects of a start or of an earlier trial fade.
+# Seconds in which the effects of an earlier trial fade.
 _REST = 10
 # Docker allows 500 KiB.
 _LARGE_CONFIG = 400 << 10
@@ -127,7 +128,7 @@ def monthly_bytes(side: str, seconds: float) -> Iterator[tuple[str, float]]:
     with formed(side, 1, 2) as swarm, slow_lines(swarm.lab, [_WORKER]) as lines:
 
         def measure() -> float:
-            time.sleep(2 * _REST)
+            time.sleep(IDLE_AGE)
             began, before = time.monotonic(), lines.delivered_bytes(_WORKER)
             time.sleep(seconds)
             return (lines.delivered_bytes(_WORKER) - before) / (time.monotonic() - began) * _MONTH

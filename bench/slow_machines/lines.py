@@ -1,6 +1,7 @@
 """flota and Docker Swarm on slow lines: `python -m bench.slow_machines.lines [--row ROW] [--only SIDE] [--level N]`.
 
-Both systems have default settings, get the same calls of Docker's API, and already have the image on every node. The
+The side "clear" is flota with `--no-encrypt-networks`, because Docker sends clear text. Otherwise all sides have
+default settings, get the same calls of Docker's API, and already have the image on every node. The
 lines are those of tests/cluster/lines. A row varies one property of a line that otherwise has round trips of 50 ms, a
 buffer of one second, no limit on its rate and no loss. A rate or a loss applies in each direction. Needs root.
 
@@ -16,7 +17,8 @@ A row begins at the level that flota aims for. It goes on to worse lines until o
 works. Each level is tried once, and a swarm is reused until it fails.
 
 The row `bytes` counts the Ethernet frames on the line of one of two workers, in both directions, for twice `--seconds`
-in each state. It extrapolates to 30 days. The tasks share one overlay network, publish no port, and get no requests.
+in each state, three minutes after it began. It extrapolates to 30 days. The tasks share one overlay network, publish no
+port, and get no requests.
 
 The row `shares` is flota's alone. A worker begins a move or a backup, and 5 s later another program on it begins an
 upload with CUBIC. After 5 s more, the bytes of both that arrive are counted for `--seconds`. `--release` measures an
