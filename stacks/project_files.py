@@ -7,11 +7,12 @@ import hashlib
 import os
 import re
 import stat
+import struct
 import tarfile
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO, Protocol
+from typing import BinaryIO, NamedTuple, Protocol
 
 from flota.base.files import path_checks
 from flota.specs.images.image_ownership import files_repository
@@ -21,6 +22,10 @@ MAX_BYTES, MAX_FILES = 1 << 30, 200_000
 # The name of the shipped file or folder in its image.
 CONTENT = "content"
 _CHUNK = 64 << 10
+# A tar's header: the name, five numbers, the checksum, the type, a link's target and the format.
+_HEADER = struct.Struct("100s48s8sc100s8s247x")
+# What every checksum includes: its own field as spaces, and the format.
+_FIXED_SUM = sum(b" " * 8 + tarfile.GNU_MAGIC)
 # In a layer, a name with this prefix deletes a file.
 _WHITEOUT = ".wh."
 _PLACEHOLDERS = frozenset({".ds_store", ".empty", ".git-keep", ".gitignore", ".gitkeep", ".keep", ".placeholder"})
@@ -68,12 +73,12 @@ class Shipment:
     def of(cls, stack: str, shown: str, path: Path, excluded: frozenset[Path], origin: Origin) -> Shipment:
         """Check and hash the files. Also raises ValueError."""
         digest, size = hashlib.sha256(), 0
-        for count, (one, status) in enumerate(entries(path, excluded)):
-            size += status.st_size if stat.S_ISREG(status.st_mode) else 0
+        for count, entry in enumerate(_walk(path, excluded)):
+            size += entry.status.st_size if stat.S_ISREG(entry.status.st_mode) else 0
             if count > MAX_FILES or size > MAX_BYTES:
                 raise ValueError(f"it has more than {MAX_FILES:,} files or {MAX_BYTES >> 30}GiB")
-            origin.check_complete(one)
-            digest.update(_facts(path, one, status))
+            origin.check_complete(Path(entry.path))
+            digest.update(_facts(entry, _content(entry.path)))
         return cls(f"{files_repository(stack)}:{digest.hexdigest()[:32]}", shown, path, excluded)
 
     def pack(self, archive: Path, time: int) -> str:
@@ -83,72 +88,93 @@ class Shipment:
         """
         digest = hashlib.sha256()
         with archive.open("xb", _CHUNK) as tar:
-            for one, status in entries(self.path, self.excluded | {archive.parent}):
-                entry = tarfile.TarInfo(f"{CONTENT}/{_name(self.path, one)}".removesuffix("/."))
-                if one.name.startswith(_WHITEOUT) and one != self.path:
-                    raise ValueError(f"/{entry.name}: in an image no name can begin with {_WHITEOUT}")
-                entry.mode, entry.mtime = _mode(status), time
-                if stat.S_ISREG(status.st_mode):
-                    entry.size = status.st_size
-                    digest.update(_facts(self.path, one, status, _written(tar, entry, _content(one))))
-                    continue
-                entry.type = tarfile.DIRTYPE
-                if stat.S_ISLNK(status.st_mode):
-                    entry.type, entry.mode, entry.linkname = tarfile.SYMTYPE, 0o777, os.readlink(one)
-                tar.write(entry.tobuf(tarfile.GNU_FORMAT))
-                digest.update(_facts(self.path, one, status))
+            for entry in _walk(self.path, self.excluded | {archive.parent}):
+                name = f"{CONTENT}/{entry.name}".removesuffix("/.")
+                if name.rpartition("/")[2].startswith(_WHITEOUT):
+                    raise ValueError(f"/{name}: in an image no name can begin with {_WHITEOUT}")
+                if stat.S_ISLNK(entry.status.st_mode):
+                    tar.write(_header(name, tarfile.SYMTYPE, 0o777, time, link=os.readlink(entry.path)))
+                elif stat.S_ISDIR(entry.status.st_mode):
+                    tar.write(_header(f"{name}/", tarfile.DIRTYPE, _mode(entry.status), time))
+                digest.update(_facts(entry, _written(tar, entry, name, time)))
             tar.write(bytes(2 * tarfile.BLOCKSIZE))
         return digest.hexdigest()
 
 
-def _facts(top: Path, path: Path, status: os.stat_result, parts: Iterable[bytes] | None = None) -> bytes:
-    """Describe an entry for a digest. `parts` is the content of a file, if the caller reads it anyway."""
-    content = os.readlink(path) if stat.S_ISLNK(status.st_mode) else ""
-    if stat.S_ISREG(status.st_mode):
+class _Entry(NamedTuple):
+    """A folder, file or link. Its paths are strings, because a Path costs more than hashing a small file."""
+
+    path: str
+    # The path below the top, or "." for the top itself.
+    name: str
+    status: os.stat_result
+
+
+def _facts(entry: _Entry, parts: Iterable[bytes]) -> bytes:
+    """Describe an entry for a digest. `parts` is its content, which is read only for a file."""
+    kind = stat.S_IFMT(entry.status.st_mode)
+    content = os.readlink(entry.path) if kind == stat.S_IFLNK else ""
+    if kind == stat.S_IFREG:
         digest = hashlib.sha256()
-        for part in parts or _content(path):
+        for part in parts:
             digest.update(part)
         content = digest.hexdigest()
-    return ascii((_name(top, path), stat.S_IFMT(status.st_mode), _mode(status), content)).encode()
+    return ascii((entry.name, kind, _mode(entry.status), content)).encode()
 
 
-def _name(top: Path, path: Path) -> str:
-    """Like `path.relative_to(top)` for absolute paths. That takes longer than hashing a small file."""
-    return str(path).removeprefix(str(top)).lstrip("/") or "."
-
-
-def _content(path: Path) -> Iterator[bytes]:
-    with open(path, "rb", buffering=0) as file:
-        while part := file.read(_CHUNK):
+def _content(path: str) -> Iterator[bytes]:
+    file = os.open(path, os.O_RDONLY)
+    try:
+        while part := os.read(file, _CHUNK):
             yield part
+    finally:
+        os.close(file)
 
 
-def _written(tar: BinaryIO, entry: tarfile.TarInfo, parts: Iterable[bytes]) -> Iterator[bytes]:
+def _written(tar: BinaryIO, entry: _Entry, name: str, time: int) -> Iterator[bytes]:
     """Add a file to the tar, and yield its parts as they are written."""
-    header, size = entry.tobuf(tarfile.GNU_FORMAT), 0
-    tar.write(header)
-    for part in parts:
+    mode, size = _mode(entry.status), 0
+    header_size = tar.write(_header(name, tarfile.REGTYPE, mode, time, entry.status.st_size))
+    for part in _content(entry.path):
         size += tar.write(part)
         yield part
-    if size != entry.size:
+    if size != entry.status.st_size:
         # A program is writing to the file, as to a log.
-        entry.size = size
-        tar.seek(-size - len(header), os.SEEK_CUR)
-        tar.write(entry.tobuf(tarfile.GNU_FORMAT))
+        tar.seek(-size - header_size, os.SEEK_CUR)
+        tar.write(_header(name, tarfile.REGTYPE, mode, time, size))
         tar.seek(size, os.SEEK_CUR)
     tar.write(bytes(-size % tarfile.BLOCKSIZE))
 
 
+def _header(name: str, kind: bytes, mode: int, time: int, size: int = 0, link: str = "") -> bytes:
+    """Return what `TarInfo.tobuf` returns in GNU's format for an entry of root. That takes ten times as long."""
+    encoded, target = os.fsencode(name), os.fsencode(link)
+    before = b""
+    for text, long_kind in ((target, tarfile.GNUTYPE_LONGLINK), (encoded, tarfile.GNUTYPE_LONGNAME)):
+        if len(text) > tarfile.LENGTH_NAME:
+            before += _header("././@LongLink", long_kind, 0, 0, len(text) + 1)
+            before += text + bytes(tarfile.BLOCKSIZE - len(text) % tarfile.BLOCKSIZE)
+    numbers = b"%07o\0%07o\0%07o\0%011o\0%011o\0" % (mode, 0, 0, size, time)
+    checksum = sum(encoded[: tarfile.LENGTH_NAME] + numbers + kind + target[: tarfile.LENGTH_LINK]) + _FIXED_SUM
+    return before + _HEADER.pack(encoded, numbers, b"%06o\0 " % checksum, kind, target, tarfile.GNU_MAGIC)
+
+
 def entries(path: Path, excluded: Collection[Path] = ()) -> Iterator[tuple[Path, os.stat_result]]:
     """Yield `path` and the folders, files and links below it, parents first and in a stable order."""
-    waiting = [path]
+    return ((Path(entry.path), entry.status) for entry in _walk(path, excluded))
+
+
+def _walk(top: Path, excluded: Collection[Path]) -> Iterator[_Entry]:
+    waiting = [(str(top), ".")]
     while waiting:
-        status = os.lstat(one := waiting.pop())
+        path, name = waiting.pop()
+        status = os.lstat(path)
         if stat.S_IFMT(status.st_mode) in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
-            yield one, status
+            yield _Entry(path, name, status)
         if stat.S_ISDIR(status.st_mode):
-            left_out = {".git", *(each.name for each in excluded if each.parent == one)}
-            waiting += sorted((each for each in one.iterdir() if each.name not in left_out), key=str)
+            left_out = {".git", *(each.name for each in excluded if each.parent == Path(path))}
+            folder, above = os.path.join(path, ""), "" if name == "." else f"{name}/"
+            waiting += ((folder + each, above + each) for each in sorted(os.listdir(path)) if each not in left_out)
 
 
 def is_placeholder(name: str, *, is_written: bool) -> bool:

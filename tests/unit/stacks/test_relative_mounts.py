@@ -1,5 +1,6 @@
 """Relative bind mounts become shipped files or volumes, and no deployed service loses its data by that."""
 
+import io
 import os
 import subprocess
 import tarfile
@@ -173,18 +174,34 @@ def test_a_change_that_keeps_size_and_time_is_shipped() -> None:
 @pytest.mark.parametrize("text", ["", "longer" * 200])
 def test_a_file_that_changes_while_it_is_packed_leaves_a_whole_archive(text: str, monkeypatch) -> None:
     write("site/a", "site/log", "site/z")
-    walk = project_files.entries
+    walk = project_files._walk
 
     def changing(*arguments):
-        for path, status in walk(*arguments):
-            if path.name == "log":
-                path.write_text(text)
-            yield path, status
+        for entry in walk(*arguments):
+            if entry.name == "log":
+                Path(entry.path).write_text(text)
+            yield entry
             Path("site/log").write_text("short")
 
-    monkeypatch.setattr(project_files, "entries", changing)
+    monkeypatch.setattr(project_files, "_walk", changing)
     files = packed("./site:/site:ro")[1]
     assert (len(files), files["content/log"][2]) == (4, text.encode())
+
+
+@pytest.mark.parametrize("length", [1, 91, 92, 93, 100, 101, 503, 504, 511, 512])
+def test_an_archive_has_the_bytes_that_tarfile_writes(length: int) -> None:
+    name = "".join("/" if at % 200 == 199 else "n" for at in range(length))
+    write(f"site/{name}", "site/ñ")
+    Path(os.fsdecode(b"site/\xff")).touch()
+    Path("site/link").symlink_to(name)
+    expected = io.BytesIO()
+    with TemporaryDirectory() as folder:
+        stack_with("./site:/site:ro").shipments[0].pack(archive := Path(folder, "files.tar"), 1_800_000_000)
+        with tarfile.open(archive) as tar, tarfile.open(fileobj=expected, mode="w", format=tarfile.GNU_FORMAT) as copy:
+            assert {f"content/{name}", "content/link", "content/ñ"} < set(tar.getnames())
+            for entry in tar:
+                copy.addfile(entry, tar.extractfile(entry) if entry.isreg() else None)
+        assert archive.read_bytes().rstrip(b"\0") == expected.getvalue().rstrip(b"\0")
 
 
 def test_a_name_that_a_layer_takes_for_a_deletion_is_refused() -> None:
