@@ -133,6 +133,11 @@ def wait_until(condition: Callable[[], bool], interval: float = _POLL_INTERVAL) 
         time.sleep(interval)
 
 
+def await_containers(swarm: Swarm, count: int) -> None:
+    """Wait until the machines together run so many containers. Raises TimeoutError."""
+    wait_until(lambda: sum(map(swarm.containers, range(MACHINES))) == count)
+
+
 def idle_percents(labs: Sequence[Lab]) -> list[float]:
     """Return the share of one core that all nodes of each lab use during the same seconds."""
     began, before = time.monotonic(), [lab_seconds(lab, lab.nodes) for lab in labs]

@@ -135,9 +135,10 @@ class Comparison:
         with_checks = []
         if swarms:
             with_checks = full_swarm.idle_percents(labs)
-            for side, (_, full) in swarms.items():
+            for side, (swarm, full) in swarms.items():
                 with self._recording(side, "full"):
                     full.remove_checked(full_swarm.CHECKED_SERVICES)
+                    full_swarm.await_containers(swarm, (full_swarm.SERVICES + 1) * full_swarm.REPLICAS)
             time.sleep(full_swarm.REST)
         windows = {}
         for side, cluster in machines.items():

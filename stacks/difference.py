@@ -176,7 +176,7 @@ def _has_new_platforms(new: ServiceSpec, previous: ServiceSpec, live: ServiceSpe
 
 def differing_fields(first: ServiceSpec, second: ServiceSpec) -> frozenset[str]:
     """The fields in which two specs differ."""
-    return frozenset(_differing(_tree(first), _tree(second), ""))
+    return frozenset(() if first == second else _differing(_tree(first), _tree(second), ""))
 
 
 def is_any_different(first: ServiceSpec, second: ServiceSpec, fields: Collection[str]) -> bool:

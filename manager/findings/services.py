@@ -11,6 +11,7 @@ from flota.manager.operations import Operation
 from flota.manager.operations.admission.change import Change
 from flota.manager.store import Transaction
 from flota.specs.findings import Finding, by_severity
+from flota.v1.control_pb2 import NetworkUse
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -33,11 +34,12 @@ async def of_changes(
             changed.append(change)
             specs[change.name] = None if change.after is None else change.after.spec
     findings: list[str] = []
+    counted: dict[str, NetworkUse] = {}
     for change in changed:
         # Yield first, because the caller has just spent this turn of the event loop on the change itself.
         await asyncio.sleep(0)
         with checking(f"the change of service {change.name}", findings.append):
-            texts = list(_of_change(tx, change, specs, is_deploy, with_volumes))
+            texts = list(_of_change(tx, change, specs, counted, is_deploy, with_volumes))
             await asyncio.sleep(0)
             texts += await data.of_tasks(tx, change)
             findings += [Finding.of(text).but(service=change.name) for text in texts]
@@ -62,7 +64,12 @@ async def of_changes(
 
 
 def _of_change(
-    tx: Transaction, change: Change, specs: forecast.Changes, is_deploy: bool, with_volumes: bool
+    tx: Transaction,
+    change: Change,
+    specs: forecast.Changes,
+    counted: dict[str, NetworkUse],
+    is_deploy: bool,
+    with_volumes: bool,
 ) -> Iterator[str]:
     before, after = change
     if before is not None:
@@ -71,7 +78,7 @@ def _of_change(
         yield from data.released_addresses(before, None if after is None else after.spec)
     if after is None:
         return
-    yield from settings.of_service(tx, after)
+    yield from settings.of_service(tx, after, counted)
     yield from secrets.carriage_returns(tx, after.spec)
     if not is_deploy:
         yield from secrets.replaced_versions(tx, (before or Service()).spec, after.spec)

@@ -22,12 +22,13 @@ from flota.specs.services.schedules import schedule_warnings
 from flota.specs.services.secret_variables import unexpanded_reference
 from flota.specs.services.task_images import platform_warnings
 from flota.specs.volumes.missing_source import SOCKET_CONTROL, has_docker_socket
+from flota.v1.control_pb2 import NetworkUse
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 
 
-def of_service(tx: Transaction, service: Service) -> Iterator[str]:
-    """Check a service that `tx` has written."""
+def of_service(tx: Transaction, service: Service, counted: dict[str, NetworkUse]) -> Iterator[str]:
+    """Check a service that `tx` has written. All services of a change share `counted`."""
     spec = service.spec
     yield from (Finding(text, key="deploy.placement") for text in _of_placement(spec))
     if why := unexpanded_reference(spec):
@@ -38,7 +39,7 @@ def of_service(tx: Transaction, service: Service) -> Iterator[str]:
     if spec.quorum and declared_quorum(spec) is None:
         yield Finding(f"quorum {spec.quorum} is ignored: the tasks of a job are no members", key="x-flota.quorum")
     yield from schedule_warnings(service)
-    yield from too_small(tx, service)
+    yield from too_small(tx, service, counted)
     yield from platform_warnings(spec, tx.nodes)
     for port, text in port_conflicts(ingress_ports(spec.endpoint.ports), tx.nodes):
         code = PORT_HELD_BY_DOCKER if is_held_by_one_docker(port, tx.nodes) else ""

@@ -50,10 +50,11 @@ def capacity(config: IpamConfig) -> int:
     return part.num_addresses - sum(address in part for address in never)
 
 
-def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
+def too_small(tables: ReadTables, service: Service, counted: dict[str, NetworkUse]) -> Iterator[str]:
     """Yield a warning for each network that has too few free addresses for all tasks of a replicated service.
 
-    The service is not refused, because other services may release addresses.
+    The service is not refused, because other services may release addresses. `counted` keeps the use of each network
+    for the next service of the same change, because counting reads all services of the network.
     """
     spec = service.spec
     if spec.WhichOneof("mode") != "replicated" or spec.stopped:
@@ -61,12 +62,9 @@ def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
     networks = [tables.networks.get(attachment.target) for attachment in spec.task.networks]
     networks += tables.networks.by("ingress", True) if publishes(spec) else ()
     for network in filter(None, networks):
-        use = use_of(tables, network)
-        if not network.ipam:
-            # The same deploy creates the network, so its subnets are not allocated yet.
-            configs = [config for config in network.spec.ipam if "." in config.subnet]
-            default_gateways = sum(not config.gateway for config in configs)
-            use.size = max(0, sum(map(capacity, configs)) - default_gateways)
+        if network.id not in counted:
+            counted[network.id] = _planned_use(tables, network)
+        use = counted[network.id]
         needed = max_replicas(spec)
         if spec.endpoint.mode == EndpointSpec.MODE_VIP and not (network.spec.ingress or is_in_lan(network.spec)):
             needed += 1
@@ -77,6 +75,16 @@ def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
                 f"network {network.spec.annotations.name} has {free:,} of {size:,} addresses for this service, which "
                 f"needs {needed:,}: the rest of its tasks will wait for one"
             )
+
+
+def _planned_use(tables: ReadTables, network: Network) -> NetworkUse:
+    use = use_of(tables, network)
+    if not network.ipam:
+        # The same deploy creates the network, so its subnets are not allocated yet.
+        configs = [config for config in network.spec.ipam if "." in config.subnet]
+        default_gateways = sum(not config.gateway for config in configs)
+        use.size = max(0, sum(map(capacity, configs)) - default_gateways)
+    return use
 
 
 def _own(tables: ReadTables, service: Service, network: Network) -> int:

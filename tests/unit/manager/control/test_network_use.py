@@ -64,22 +64,35 @@ async def test_a_network_with_too_few_addresses_for_a_service_causes_a_warning()
             tx.create(one)
 
     await store.update(create)
-    assert list(too_small(store, service)) == [], "four tasks and a virtual address are five"
+    assert list(too_small(store, service, {})) == [], "four tasks and a virtual address are five"
     service.spec.replicated.replicas = 5
     app_is_small = (
         "network app has 5 of 5 addresses for this service, which needs 6: the rest of its tasks will wait for one"
     )
-    assert list(too_small(store, service)) == [app_is_small]
+    assert list(too_small(store, service, {})) == [app_is_small]
     service.spec.endpoint.ports.add(target_port=80)
-    assert list(too_small(store, service)) == [app_is_small], "tasks alone are on the ingress network"
+    assert list(too_small(store, service, {})) == [app_is_small], "tasks alone are on the ingress network"
     service.spec.replicated.replicas = 6
-    assert [warning.split()[1] for warning in too_small(store, service)] == ["app", "mesh"]
+    assert [warning.split()[1] for warning in too_small(store, service, {})] == ["app", "mesh"]
     other = Task(id="t2", service_id="other")
     other.networks.add(network_id="n2", addresses=["10.1.2.3/29"])
     await store.update(lambda tx: tx.create(other))
-    assert "mesh has 4 of 5" in list(too_small(store, service))[1]
+    assert "mesh has 4 of 5" in list(too_small(store, service, {}))[1]
     service.spec.stopped = True
-    assert list(too_small(store, service)) == []
+    assert list(too_small(store, service, {})) == []
+
+
+async def test_the_services_of_a_change_share_the_count_of_each_network() -> None:
+    store = Store()
+    LocalProposer(store)
+    small, large = (Network(id=f"n{bits}", spec={"ipam": [{"subnet": f"10.1.2.0/{bits}"}]}) for bits in (29, 24))
+    small.spec.annotations.name, large.spec.annotations.name = "small", "large"
+    await store.update(lambda tx: (tx.create(small), tx.create(large)))
+    counted, warned = {}, []
+    for network, replicas in ((small, 4), (large, 5), (small, 5), (large, 300)):
+        service = Service(spec={"task": {"networks": [{"target": network.id}]}, "replicated": {"replicas": replicas}})
+        warned.append([warning.split()[1] for warning in too_small(store, service, counted)])
+    assert warned == [[], [], ["small"], ["large"]]
 
 
 async def test_a_growing_network_causes_a_warning_only_beyond_its_maximum_size() -> None:
@@ -91,7 +104,7 @@ async def test_a_growing_network_causes_a_warning_only_beyond_its_maximum_size()
     service = Service(id="web")
     service.spec.task.networks.add(target="n1")
     service.spec.replicated.replicas = 5000
-    assert list(too_small(store, service)) == []
+    assert list(too_small(store, service, {})) == []
     service.spec.replicated.replicas = 70000
-    [warning] = too_small(store, service)
+    [warning] = too_small(store, service, {})
     assert warning.startswith("network app has 65,536 of 65,536 addresses for this service, which needs 70,001")
