@@ -263,9 +263,9 @@ OPERATIONS = (
     Operation(
         "the form for a backup plan",
         Size(f.SERVICES, "services", (f.stack, f.backup_target)),
-        {DASHBOARD: _form("/resources/volumes/kept/plans", "service=keeper", "to=disk", "schedule=@yearly")},
+        {DASHBOARD: _form("/resources/volumes/kept/plans", "service=holder", "to=disk", "schedule=@yearly")},
         "has a plan",
-        before=f"{_remove('service', 'keeper')}; flota service create {f.QUICK} --name keeper {f.KEEPER}",
+        before=f"{_remove('service', 'holder')}; flota service create {f.QUICK} --name holder {f.WITH_VOLUME}",
     ),
     Operation(
         "the form that follows a repository, up to its plan",

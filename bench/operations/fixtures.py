@@ -15,7 +15,7 @@ MEGABYTES, LINES, COPIED_FILES, PROJECT_FILES, VOLUME_FILES = 5, 10_000, 200, 1_
 BARE_SERVICES, LARGE_STACK = 3, 210
 # The usual size, and the large one.
 WRITTEN_FILES = 100, 100_000
-KEEPER = "--mount source=kept,target=/data busybox sleep 100000"
+WITH_VOLUME = "--mount source=kept,target=/data busybox sleep 100000"
 # Builds a new version of the image with a VOLUME, and writes its name to the file `tag`.
 NEW_WRITER_IMAGE = "date +writer:%N | tee tag >writer/version; $cli image build -q -t $(cat tag) writer"
 # Without these, most of a change's time would be spent in waiting.
