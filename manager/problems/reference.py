@@ -13,8 +13,8 @@ _INTRODUCTION = """# Problem codes
 Every problem that `flota status` lists has one of these codes, which stay the same in later releases. The topic is
 the one for `flota notify add --on`. This page is made by `make docs`.
 
-**`flota status` prints each problem with the command that fixes it or shows its cause.** Some entries below add further
-help. If a situation is intended, [acknowledge it](../guides/problems.md#acknowledge-a-known-problem).
+**`flota status` prints each problem with its remedy, or a command that shows its cause.** Some entries below add
+more help. If a situation is intended, [acknowledge it](../guides/problems.md#acknowledge-a-known-problem).
 """
 
 

@@ -79,9 +79,9 @@ ADDRESS = Code(
     "node-address",
     "node",
     WARNING,
-    meaning="A node advertises an address that none of its interfaces has, and the managers see it at another one.",
-    remedy="Run `flota swarm join --advertise-addr ADDRESS MANAGER` on the node. If the advertised address does lead "
-    "to it, acknowledge the problem.",
+    meaning="A node advertises an address that none of its interfaces has, and it connects from another one.",
+    remedy="Run `flota swarm join --advertise-addr ADDRESS MANAGER` on the node. If other nodes do reach it at the "
+    "advertised address, as through a NAT, acknowledge the problem.",
 )
 
 
