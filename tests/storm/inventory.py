@@ -11,6 +11,8 @@ from flota.lab import cgroups, layout, network
 
 # The growth of each resource that a storm may cause in a process: pools and caches grow to a limit.
 _ALLOWED_GROWTH = {"descriptors": 40, "threads": 60, "MiB of memory": 100}
+# The first network with IPv6, such as ingress, turns on IPv6 forwarding. One rule limits it until the node leaves.
+_ALLOWED_GROWTH["firewall rules of table flota-gate"] = 1
 _ID = re.compile(r"[0-9a-z]{25,}")
 _PROCESS = re.compile(rb"\0-m\0flota\.(node|worker|manager)\0")
 
