@@ -15,6 +15,7 @@ These create their own machines:
 
     selections  apt's solver installs the package beside the usual selections of packages
     stock       a swarm of two machines as Debian 13's installer leaves them (stock.py)
+    tunnels     their tunnel meets wrong ports, a firewall and a clock that is set back (stock_tunnels.py)
     shares      two stacks compete for the processor and the disk of such a machine
     routes      the memory of such machines after 100 changes of routes under open connections
     seeded-bug  `stock` must notice a bug in the systemd unit
@@ -59,6 +60,7 @@ from tests.vm.neighbours import firewalld, neighbours
 from tests.vm.one_machine import growth, one_machine
 from tests.vm.selections import selections
 from tests.vm.stock import debian_12, flows, from_laptop, managers, routes, seeded_bug, shares, stock, upgrade
+from tests.vm.stock_tunnels import tunnels
 
 STORIES = {
     "limits": "limits",
@@ -73,7 +75,7 @@ WHOLE = {
     "selections": selections, "stock": stock, "neighbours": neighbours, "firewalld": firewalld, "apparmor": apparmor,
     "arm64": arm64, "seeded-bug": seeded_bug, "debian-12": debian_12, "upgrade": upgrade, "laptop": from_laptop,
     "shares": shares, "routes": routes, "balancing": load_balancing, "managers": managers,
-    "readme": one_machine, "growth": growth, "flows": flows,
+    "readme": one_machine, "growth": growth, "flows": flows, "tunnels": tunnels,
 }  # fmt: skip
 # The number of acknowledged writes to wait for before the power is cut.
 WRITES = 40
