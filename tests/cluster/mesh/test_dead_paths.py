@@ -11,7 +11,7 @@ _DROP = "chain input { type filter hook input priority 0; udp dport 51822 drop; 
 
 @pytest.mark.timeout(300)
 def test_new_tasks_behind_a_dead_path_get_no_requests_and_the_update_names_the_path():
-    with lab_up(1, 1, encrypts=True) as lab:
+    with lab_up(1, 1) as lab:
         m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
 
         def answering(port):
