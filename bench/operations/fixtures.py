@@ -163,7 +163,8 @@ def _write_in_task(scene: Scene, service: str, folder: str) -> None:
     files = f"for file in $(seq {_IN_DIRECTORY}); do echo text >written$one/$file; done"
     container = scene.api.containers(filters={"name": service})[0]["Id"]
     script = f"cd {folder}; for one in $(seq {folders}); do mkdir written$one; {files}; done"
-    scene.run(f"docker exec {container} sh -ec '{script}'")
+    # Otherwise the first operation that syncs the disk would pay for writing the files.
+    scene.run(f"docker exec {container} sh -ec '{script}'; sync -f .")
 
 
 def writer(scene: Scene) -> None:
